@@ -4,6 +4,7 @@
 use std::{fs, path::Path};
 
 use axum::Router;
+use larder_core::internal::crc_32;
 use larder_testkit::{
     daemon::{Daemon, config_with_data},
     http::client::{HttpResponse, get_key, request, send_request},
@@ -58,6 +59,27 @@ async fn data_directory_of_every_release_opens_whole() {
 const COOKIE_RULES: &str = "bypass_cookies = ['session']
 rules = [{ paths = ['/ignored'], ignore_cookies = ['*'] }, { paths = ['/keyed'], vary = ['Cookie'] }]";
 
+/// Like [`copy_of`], for a fixture with several pages. The index that leads to `/keyed` was saved with a lifetime of a
+/// day, so this moves its expiry far into the future. `docs/internals/snapshot.md` has the layout.
+fn copy_with_lasting_index(fixture: &str) -> TempDir {
+    const HOUR_MS: u64 = 60 * 60 * 1_000;
+    const YEAR_2096_MS: u64 = 4_000_000_000_000;
+    let dir = copy_of(fixture);
+    let path = dir.path().join("data/snapshot");
+    let mut file = fs::read(&path).unwrap();
+    let (head, body) = file.split_at_mut(56);
+    let time = |bytes: &[u8]| u64::from_le_bytes(bytes[..8].try_into().unwrap());
+    let saved_at = time(&head[28..]);
+    let in_a_day = saved_at + 23 * HOUR_MS..saved_at + 24 * HOUR_MS;
+    let body = &mut body[..u32::from_le_bytes(head[48..52].try_into().unwrap()) as usize];
+    let expiry = body.windows(8).position(|bytes| in_a_day.contains(&time(bytes))).unwrap();
+    body[expiry..][..16].copy_from_slice(&YEAR_2096_MS.to_le_bytes().repeat(2));
+    let run_id = time(&head[12..]);
+    head[52..].copy_from_slice(&(crc_32(body) ^ run_id as u32).to_le_bytes());
+    fs::write(path, file).unwrap();
+    dir
+}
+
 /// Starts a proxy on the data in `dir`. Its application answers every request with `new`.
 async fn start_proxy(dir: &TempDir, rules: &str) -> Daemon {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -100,7 +122,7 @@ async fn page_of_every_earlier_format_is_read_and_retired_if_it_may_be_personal(
 /// and the others are named after their headers.
 #[tokio::test]
 async fn only_the_pages_that_may_have_been_rendered_for_a_cookie_are_retired() {
-    let dir = copy_of("0.1.1-cookies");
+    let dir = copy_with_lasting_index("0.1.1-cookies");
     let daemon = start_proxy(&dir, COOKIE_RULES).await;
     for path in ["/max-age", "/public", "/expires"] {
         assert_retired(&daemon, path).await;
@@ -113,7 +135,7 @@ async fn only_the_pages_that_may_have_been_rendered_for_a_cookie_are_retired() {
 /// These are the same pages, but the first three were rendered for a client without cookies.
 #[tokio::test]
 async fn pages_that_record_their_rule_for_cookies_are_served() {
-    let dir = copy_of("0.2.0-pages");
+    let dir = copy_with_lasting_index("0.2.0-pages");
     let daemon = start_proxy(&dir, COOKIE_RULES).await;
     let cookie = [("cookie", "user=a")];
     for path in ["/max-age", "/public", "/expires"] {
