@@ -39,9 +39,14 @@ const BINARY_ENV: &str = "LARDER_TEST_BINARY";
 
 /// Returns the path of the `larder` binary. Only the daemon's own tests and benchmarks make cargo build it.
 pub fn binary() -> PathBuf {
-    // A benchmark that runs without cargo finds the binary above its own directory, `deps`.
-    let above = || env::current_exe().unwrap().ancestors().nth(2).unwrap().join("larder");
-    [BINARY_ENV, "CARGO_BIN_EXE_larder"].into_iter().find_map(env::var_os).map_or_else(above, PathBuf::from)
+    let named = [BINARY_ENV, "CARGO_BIN_EXE_larder"].into_iter().find_map(env::var_os).map(PathBuf::from);
+    // A benchmark may run without cargo.
+    named.or_else(|| built_program("larder")).expect("the daemon is not built")
+}
+
+/// Finds a program by its path in the directory of the running test's profile, such as `target/debug`.
+pub fn built_program(path: &str) -> Option<PathBuf> {
+    env::current_exe().unwrap().ancestors().map(|dir| dir.join(path)).find(|program| program.is_file())
 }
 
 /// Returns a command that runs the `larder` binary.

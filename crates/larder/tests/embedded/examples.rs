@@ -2,7 +2,7 @@
 
 use std::{env, fs, path::Path, process::Stdio};
 
-use larder_testkit::servers::postgres::PostgresServer;
+use larder_testkit::{daemon::built_program, servers::postgres::PostgresServer};
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::{
     io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader},
@@ -29,9 +29,10 @@ impl Edition {
         println!("running {name}: {self:?}");
         let mut command = match self {
             Self::Current => {
-                let path = env::current_exe().unwrap().with_file_name(format!("../examples/{name}"));
-                assert!(path.exists(), "{name} is not built: run `cargo build --examples --all-features`");
-                Command::new(path)
+                let path = built_program(&format!("examples/{name}"));
+                Command::new(
+                    path.unwrap_or_else(|| panic!("{name} is not built: run `cargo build --examples --all-features`")),
+                )
             }
             Self::Frozen => programs_0_1_1::example(name),
         };
