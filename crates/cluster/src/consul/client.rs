@@ -61,7 +61,7 @@ struct AgentAccess {
 impl AgentAccess {
     fn new(token: Option<&str>, tls: ClientConfig, connect_time_max: Duration) -> Result<Self, Error> {
         let mut token = token
-            .map(HeaderValue::from_str)
+            .map(|token| HeaderValue::from_bytes(token.as_bytes()))
             .transpose()
             .map_err(|_| Error::new(ErrorKind::Invalid, "the Consul token contains invalid characters"))?;
         token.iter_mut().for_each(|token| token.set_sensitive(true));

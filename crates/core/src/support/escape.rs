@@ -5,6 +5,8 @@
 
 use std::fmt::{self, Write};
 
+use unicode_properties::{GeneralCategoryGroup, UnicodeGeneralCategory};
+
 /// Returns whether `ch` is a control character, or changes the direction of text (Unicode's `Bidi_Control`).
 #[must_use]
 pub fn disrupts_line(ch: char) -> bool {
@@ -26,9 +28,7 @@ pub fn is_visible(ch: char) -> bool {
         | '\u{fe00}'..='\u{fe0f}'
         | '\u{ffa0}'
         | '\u{e0100}'..='\u{e01ef}' => false,
-        // Only `escape_debug` exposes the standard library's table of printable characters. It escapes a combining mark
-        // too if the mark comes first.
-        _ => String::from_iter([' ', ch]).escape_debug().count() == 2,
+        _ => !matches!(ch.general_category_group(), GeneralCategoryGroup::Other | GeneralCategoryGroup::Separator),
     }
 }
 

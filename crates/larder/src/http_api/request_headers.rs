@@ -230,7 +230,7 @@ mod tests {
     const VERSION: &str = "0193a5c8e00000010000002a";
 
     fn headers_of(lines: &[(HeaderName, &str)]) -> HeaderMap {
-        lines.iter().map(|(name, value)| (name.clone(), HeaderValue::from_str(value).unwrap())).collect()
+        lines.iter().map(|(name, value)| (name.clone(), HeaderValue::from_bytes(value.as_bytes()).unwrap())).collect()
     }
 
     fn condition(lines: &[(HeaderName, &str)]) -> Result<Precondition, ProblemKind> {

@@ -195,7 +195,7 @@ pub(super) fn held_back<B: Body<Data = Bytes>>() -> Response<CacheBody<B>> {
 
 /// Formats a number with one allocation, where `HeaderValue::from` needs two.
 fn number_value(number: u64) -> HeaderValue {
-    HeaderValue::from_str(itoa::Buffer::new().format(number)).unwrap_or_else(|_| number.into())
+    HeaderValue::from_bytes(itoa::Buffer::new().format(number).as_bytes()).unwrap_or_else(|_| number.into())
 }
 
 /// Like [`with_status`] for a fresh hit, without the cost of `std::fmt`.
@@ -210,7 +210,7 @@ fn add_hit_status(response: &mut HeaderMap, ttl_seconds: u64) {
 pub(super) fn with_status<B>(mut response: Response<B>, parameters: impl Display) -> Response<B> {
     let mut member = String::with_capacity(48);
     if write!(member, "larder; {parameters}").is_ok()
-        && let Ok(member) = HeaderValue::from_str(&member)
+        && let Ok(member) = HeaderValue::from_bytes(member.as_bytes())
     {
         response.headers_mut().append(header::CACHE_STATUS, member);
     }

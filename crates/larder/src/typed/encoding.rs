@@ -138,7 +138,7 @@ impl<V: Serialize + DeserializeOwned> Encoding<V> for Postcard {
             Err(UnsupportedDeserAny | UnsupportedDeserIdent | UnsupportedDeserIgnoredAny) => {
                 Err("postcard can't read enums with `tag` or `untagged`, nor values of any type: use JSON".into())
             }
-            Err(error) => Err(error.into()),
+            Err(error) => Err(format!("the bytes are not postcard of this type: {error:?}").into()),
         }
     }
 

@@ -384,7 +384,7 @@ fn add_headers(headers: &mut HeaderMap, configured: Vec<(String, String)>) -> Re
         if FRAMING.contains(&header) {
             return Err(fail(format!("{name} can't be set: remove it")));
         }
-        let mut value = HeaderValue::try_from(value)
+        let mut value = HeaderValue::from_bytes(value.as_bytes())
             .map_err(|_| fail(format!("the value of {name} contains characters that are not allowed in a header")))?;
         value.set_sensitive(true);
         added.append(header, value);

@@ -120,7 +120,7 @@ impl HttpOrigin {
             Change::Delete => *request.method_mut() = Method::DELETE,
             Change::Put(value) => {
                 if let Some(content_type) = value.content_type() {
-                    headers.insert(CONTENT_TYPE, HeaderValue::try_from(content_type)?);
+                    headers.insert(CONTENT_TYPE, HeaderValue::from_bytes(content_type.as_bytes())?);
                 }
                 // Set explicitly, because hyper omits the length of an empty body.
                 headers.insert(CONTENT_LENGTH, value.len().into());

@@ -38,5 +38,5 @@ pub(super) fn conditional_header(validator: &str) -> Option<(HeaderName, HeaderV
     // Entity tags are quoted, so they never parse as dates.
     let name = if parse_http_date(validator).is_ok() { IF_MODIFIED_SINCE } else { IF_NONE_MATCH };
     // A validator that is not a valid header value did not come from an HTTP origin.
-    Some((name, HeaderValue::from_str(validator).ok()?))
+    Some((name, HeaderValue::from_bytes(validator.as_bytes()).ok()?))
 }

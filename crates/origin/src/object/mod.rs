@@ -314,7 +314,7 @@ impl Loader for ObjectOrigin {
 }
 
 fn is_valid_header_value(text: &str) -> bool {
-    http::HeaderValue::from_str(text).is_ok()
+    http::HeaderValue::from_bytes(text.as_bytes()).is_ok()
 }
 
 /// Reads an object into a new buffer. `len` is the expected size.

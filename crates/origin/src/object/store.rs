@@ -9,6 +9,7 @@ use object_store::{
     client::{HttpError, HttpErrorKind},
     path::Path,
 };
+use percent_encoding::{AsciiSet, utf8_percent_encode};
 
 use tokio::task::spawn_blocking;
 
@@ -118,7 +119,9 @@ impl ObjectOrigin {
                 }
                 // Local files can't store a content type.
                 if let Some(content_type) = value.content_type().filter(|_| self.directory.is_none()) {
-                    attributes.insert(Attribute::ContentType, content_type.to_owned().into());
+                    // object_store sends only ASCII, and refusing the value would lose the write.
+                    let escaped = utf8_percent_encode(content_type, &AsciiSet::EMPTY).to_string();
+                    attributes.insert(Attribute::ContentType, escaped.into());
                 }
                 let options = PutOptions { mode, attributes, ..PutOptions::default() };
                 self.store.put_opts(name, value.clone().into_bytes().into(), options).await.map(drop)

@@ -309,6 +309,14 @@ store_contract!(writes_of_s3_without_conditions, S3::unconditional().await);
 behind_contract!(behind_writes_of_s3, S3::start().await);
 
 #[tokio::test]
+async fn content_type_beyond_ascii_is_escaped() {
+    let s3 = S3::start().await;
+    let value = Value::new("menu").with_content_type("text/plain; name=café");
+    s3.origin.update(update(&key("k"), Change::Put(value), 5)).await.unwrap();
+    assert_eq!(s3.object("k").unwrap().content_type.as_deref(), Some("text/plain; name=caf%C3%A9"));
+}
+
+#[tokio::test]
 async fn object_stores_its_version_and_older_writes_conflict() {
     let s3 = S3::start().await;
     let value = Value::new("new").with_content_type("text/x-odd");

@@ -203,7 +203,7 @@ async fn row_and_schema_changes_are_picked_up() {
 fn invalid_select_is_reported_with_its_setting() {
     let database = Database::users();
     let cases = [
-        ("", "must take one parameter"),
+        ("", "SQL is empty"),
         ("SELECT body FROM users", "must take one parameter"),
         ("SELECT body FROM users WHERE id = $2", "must take one parameter"),
         ("SELECT body FROM users WHERE id = $key", "must take one parameter"),

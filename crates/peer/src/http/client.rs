@@ -156,7 +156,7 @@ impl PeerAddress {
         {
             return Err(invalid_address());
         }
-        let host = HeaderValue::from_str(authority.as_str()).map_err(|_| invalid_address())?;
+        let host = HeaderValue::from_bytes(authority.as_str().as_bytes()).map_err(|_| invalid_address())?;
         PathAndQuery::try_from(format!("{base}/")).map_err(|_| invalid_address())?;
         let node = Uri::builder()
             .scheme(scheme)
@@ -273,7 +273,8 @@ impl<C: Connect> HttpLink<C> {
         if let WriteOp::Invalidate { .. } = write.op {
             head.headers.insert(headers::CACHE_ONLY, HeaderValue::from_static("1"));
         }
-        if let Some(key) = write.idempotency_key.as_deref().and_then(|key| HeaderValue::from_str(key).ok()) {
+        if let Some(key) = write.idempotency_key.as_deref().and_then(|key| HeaderValue::from_bytes(key.as_bytes()).ok())
+        {
             head.headers.insert(headers::IDEMPOTENCY_KEY, key);
         }
         if let WriteOp::Put { ttl: Some(ttl), .. } = write.op {
@@ -282,7 +283,8 @@ impl<C: Connect> HttpLink<C> {
                 head.headers.insert(headers::TTL_MS, headers::millis(ttl));
             }
         }
-        if let Some(media_type) = value.marked_content_type().and_then(|it| HeaderValue::from_str(it).ok()) {
+        if let Some(media_type) = value.marked_content_type().and_then(|it| HeaderValue::from_bytes(it.as_bytes()).ok())
+        {
             head.headers.insert(header::CONTENT_TYPE, media_type);
         }
         Request::from_parts(head, Full::new(value.into_bytes()))

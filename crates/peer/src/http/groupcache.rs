@@ -45,7 +45,9 @@ pub async fn serve(
             let mut response = Response::new(Body::value(value.to_bytes(), expire));
             let headers = response.headers_mut();
             headers.insert(header::CONTENT_TYPE, HeaderValue::from_static(message::MEDIA_TYPE));
-            if let Some(media_type) = value.shaped_content_type().and_then(|it| HeaderValue::from_str(it).ok()) {
+            if let Some(media_type) =
+                value.shaped_content_type().and_then(|it| HeaderValue::from_bytes(it.as_bytes()).ok())
+            {
                 headers.insert(headers::VALUE_TYPE, media_type);
             }
             headers::put_header_lines(headers, value.header_lines());

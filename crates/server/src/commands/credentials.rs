@@ -19,7 +19,7 @@ impl Credentials {
     /// Returns the value of the `Authorization` header, if there is a token.
     pub(super) fn authorization(&self) -> Result<Option<HeaderValue>, String> {
         let Some(token) = &self.token else { return Ok(None) };
-        let value = HeaderValue::from_str(&format!("Bearer {}", token.reveal().trim_ascii()));
+        let value = HeaderValue::from_bytes(format!("Bearer {}", token.reveal().trim_ascii()).as_bytes());
         let mut value = value.map_err(|_| "the token has a control character: check --token and LARDER_TOKEN")?;
         value.set_sensitive(true);
         Ok(Some(value))

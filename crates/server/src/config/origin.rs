@@ -510,7 +510,7 @@ impl ScalarKind for HeaderValue {
 
     fn parse(&self, value: &RawValue) -> Result<Secret, ValueError> {
         match value {
-            RawValue::Text(text) if http::HeaderValue::from_str(text).is_ok() => Ok(Secret::new(text)),
+            RawValue::Text(text) if http::HeaderValue::from_bytes(text.as_bytes()).is_ok() => Ok(Secret::new(text)),
             RawValue::Text(_) => Err(ValueError::Custom(format!("expected {}", self.expected()))),
             _ => Err(ValueError::Unexpected),
         }

@@ -84,7 +84,7 @@ impl OtlpClient {
         headers.extend(variables.headers(&url));
         for (name, value) in &config.headers {
             let invalid = |error: &dyn Error| format!("tracing.headers.{name}: {error}");
-            let mut value = HeaderValue::from_str(value.reveal()).map_err(|error| invalid(&error))?;
+            let mut value = HeaderValue::from_bytes(value.reveal().as_bytes()).map_err(|error| invalid(&error))?;
             value.set_sensitive(true);
             headers.insert(HeaderName::from_bytes(name.as_bytes()).map_err(|error| invalid(&error))?, value);
         }

@@ -54,7 +54,7 @@ impl OtelVariables {
                 .unwrap_or_default();
         }
         let parse = |(name, value): (String, String)| {
-            let mut value = HeaderValue::try_from(value).ok()?;
+            let mut value = HeaderValue::from_bytes(value.as_bytes()).ok()?;
             value.set_sensitive(true);
             Some((HeaderName::try_from(name).ok()?, value))
         };

@@ -89,7 +89,7 @@ pub(crate) fn response(
         *response.status_mut() = StatusCode::NOT_MODIFIED;
         return Ok(response);
     }
-    let content_type = value.content_type().and_then(|text| HeaderValue::from_str(text).ok());
+    let content_type = value.content_type().and_then(|text| HeaderValue::from_bytes(text.as_bytes()).ok());
     if content_type.as_ref().is_some_and(|content_type| !is_inert(content_type.as_bytes())) {
         outgoing.append(header::CONTENT_SECURITY_POLICY, SANDBOX);
     }

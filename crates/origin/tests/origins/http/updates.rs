@@ -8,6 +8,16 @@ async fn apply(origin: &HttpOrigin, update: Update) -> Result<(), UpdateError> {
 }
 
 #[tokio::test]
+async fn headers_may_hold_more_than_ascii() {
+    let server = Server::start(|_| MockResponse::new("204 No Content", "")).await;
+    let config = HttpConfig::new(format!("http://{}/{{key}}", server.addr())).header("X-Site", "Café");
+    let value = Value::from("menu").with_content_type("text/plain; name=é");
+    apply(&HttpOrigin::new(config).unwrap(), store::update(&key("k"), Change::Put(value), 3)).await.unwrap();
+    let seen = ["X-Site", "Content-Type"].map(|name| server.requests()[0].header(name).join(", "));
+    assert_eq!(seen, ["Café", "text/plain; name=é"]);
+}
+
+#[tokio::test]
 async fn put_sends_body_content_type_version_and_idempotency_key() {
     let server = Server::start(|_| MockResponse::new("204 No Content", "")).await;
     let config = HttpConfig::new(format!("http://{}/v/{{key}}?full=1", server.addr())).header("Authorization", "token");

@@ -216,7 +216,7 @@ fn with_content_type(value: Value, content_type: String) -> Result<Value, Status
     if content_type.is_empty() {
         return Ok(value);
     }
-    if HeaderValue::from_str(&content_type).is_err() {
+    if HeaderValue::from_bytes(content_type.as_bytes()).is_err() {
         return Err(invalid("invalid content type: use a media type such as application/json"));
     }
     Ok(value.with_content_type(content_type))

@@ -203,7 +203,8 @@ fn parsed<'a, T: FromStr>(texts: impl IntoIterator<Item = &'a String>) -> impl I
 }
 
 fn header_map(headers: &BTreeMap<String, String>) -> HeaderMap {
-    headers.iter().filter_map(|(name, value)| name.parse().ok().zip(value.parse().ok())).collect()
+    let parse = |(name, value): (&String, &String)| name.parse().ok().zip(value.as_bytes().try_into().ok());
+    headers.iter().filter_map(parse).collect()
 }
 
 /// Parses one of the tables.
@@ -234,5 +235,16 @@ impl ValueKind for PageRuleTable {
 
     fn show(&self, value: &RawValue) -> toml::Value {
         KEYS.show(value)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn header_value_may_hold_more_than_ascii() {
+        let headers = header_map(&[("x-site".to_owned(), "Café".to_owned())].into());
+        assert_eq!(headers["x-site"], "Café".as_bytes());
     }
 }

@@ -80,7 +80,10 @@ pub(super) const HIDDEN_HEADERS: List<CheckedText> = List { element: EDITED_HEAD
 pub(super) const SET_HEADERS: NameMap<CheckedText> = NameMap {
     suffix: "",
     names: EDITED_HEADER,
-    values: CheckedText { expected: "a header's value", is_valid: |text| HeaderValue::from_str(text).is_ok() },
+    values: CheckedText {
+        expected: "a header's value",
+        is_valid: |text| HeaderValue::from_bytes(text.as_bytes()).is_ok(),
+    },
     len_max: SET_HEADERS_MAX,
 };
 

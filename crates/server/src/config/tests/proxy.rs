@@ -139,7 +139,7 @@ fn mistake_that_cannot_leak_a_page_is_at_most_a_warning() {
 
 #[test]
 fn printed_rules_mean_the_same() {
-    let rule = "[[proxy.rules]]\nhosts = ['*.a', 'b:80']\nstatus_ttl = { 5xx = '0s' }\nset_headers = { A = 'b' }";
+    let rule = "[[proxy.rules]]\nhosts = ['*.a', 'b:80']\nstatus_ttl = { 5xx = '0s' }\nset_headers = { A = 'é' }";
     let settings = Settings::parse(&format!("{PROXY}{rule}"), &[]).unwrap();
     assert_eq!(Settings::parse(&settings.effective_toml(), &[]), Ok(settings));
 }

@@ -318,7 +318,10 @@ impl<T: Copy + PartialOrd + TryFrom<u64> + TryInto<u64> + 'static> ScalarKind fo
 
     fn parse(&self, value: &RawValue) -> Result<T, ValueError> {
         let size = match value {
-            RawValue::Text(text) => text.parse().map_err(|_| ValueError::Unexpected)?,
+            // Text that was copied from a page often has a no-break space before the unit.
+            RawValue::Text(text) => {
+                text.replace(char::is_whitespace, " ").parse().map_err(|_| ValueError::Unexpected)?
+            }
             // Zero is the same in every unit.
             RawValue::Integer(0) => bytesize::ByteSize(0),
             _ => return Err(ValueError::Unexpected),
