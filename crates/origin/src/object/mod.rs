@@ -223,9 +223,9 @@ impl ObjectOrigin {
 
     async fn get(&self, request: LoadRequest) -> Result<Loaded, Error> {
         let Some(name) = self.object_name(&request.key) else { return Ok(Loaded::nothing()) };
-        // A validator that is not a valid header value did not come from this origin.
-        let validator = request.previous.as_ref().and_then(Value::validator).filter(|text| is_valid_header_value(text));
-        let validator = validator.map(str::to_owned);
+        // A validator that is not a header value in ASCII did not come from this origin.
+        let validator = request.previous.as_ref().and_then(Value::validator);
+        let validator = validator.filter(|text| text.is_ascii() && is_valid_header_value(text)).map(str::to_owned);
         let may_be_unchanged = validator.is_some();
         let options = GetOptions { if_none_match: validator, ..GetOptions::default() };
         let found = match self.store.get_opts(&name, options).await {

@@ -25,7 +25,7 @@ impl IgnoredParameters {
         if response.status().is_redirection()
             && let Some(location) = response.headers_mut().get_mut(header::LOCATION)
             && let Some(longer) = location.to_str().ok().and_then(|location| self.added_to(location))
-            && let Ok(longer) = HeaderValue::try_from(longer)
+            && let Ok(longer) = HeaderValue::try_from(longer.into_bytes())
         {
             *location = longer;
         }
@@ -69,6 +69,14 @@ fn site_of(authority: &Uri) -> Option<Site> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn parameter_may_hold_more_than_ascii() {
+        let (request, ()) = http::Request::new(()).into_parts();
+        let mut redirect = Response::builder().status(301).header("location", "/a").body(()).unwrap();
+        IgnoredParameters::new(&request, vec!["utm_campaign=café".into()]).add_to(&mut redirect);
+        assert_eq!(redirect.headers()["location"], "/a?utm_campaign=café".as_bytes());
+    }
 
     #[test]
     fn only_a_redirect_within_the_site_gets_the_parameters() {
