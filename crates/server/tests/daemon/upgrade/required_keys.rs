@@ -8,9 +8,11 @@ use larder_testkit::{
 use super::*;
 use crate::gossip::NO_QUORUM;
 
+const MAJORITY: &str = "min_members = 2\n";
+
 /// The keys that `larder check` may report as missing, each with its table and the line that answers it.
 const ANSWERS: [(&str, &str, &str); 4] = [
-    ("cluster.min_members", "[cluster]\n", "min_members = 2\n"),
+    ("cluster.min_members", "[cluster]\n", MAJORITY),
     ("cluster.name", "[cluster]\n", "name = 'shop'\n"),
     ("groups.default.sharded", "[groups.default]\n", "sharded = true\n"),
     ("groups.db1.sharded", "[groups.db1]\n", "sharded = true\n"),
@@ -20,12 +22,19 @@ const ANSWERS: [(&str, &str, &str); 4] = [
 #[ignore = "run by `cargo xtask upgrade`, with an old binary"]
 async fn gossip_cluster_with_the_default_settings_loses_nothing() {
     let data = tempfile::tempdir().unwrap();
-    let mut cluster = Cluster::configure_gossip(3, REDIS_PORT, data.path()).await;
-    for config in &mut cluster.configs {
-        *config = config.replace(NO_QUORUM, "");
-    }
-    start_in_turn(&mut cluster, &old_binary()).await;
-    upgrade_under_load(cluster).await;
+    upgrade_under_load(start_default_gossip_cluster(data.path()).await).await;
+}
+
+#[tokio::test]
+#[ignore = "run by `cargo xtask upgrade`, with an old binary"]
+async fn gossip_cluster_that_adds_its_quorum_in_a_second_rollout_loses_nothing() {
+    let data = tempfile::tempdir().unwrap();
+    let mut cluster = start_default_gossip_cluster(data.path()).await;
+    let mut writers = RedisWriters::start(&cluster, fastrand::Rng::with_seed(1)).await;
+    let without_quorum = async |config| with_required_keys(config).await.replace(MAJORITY, NO_QUORUM);
+    roll_out(&mut cluster, &mut writers, without_quorum).await;
+    roll_out(&mut cluster, &mut writers, async |config| config.replace(NO_QUORUM, MAJORITY)).await;
+    assert_values(&cluster[0], &writers.stop().await).await;
 }
 
 #[tokio::test]
@@ -50,16 +59,30 @@ async fn etcd_cluster_loses_nothing() {
     upgrade_under_load(cluster).await;
 }
 
+async fn start_default_gossip_cluster(data: &Path) -> Cluster {
+    let mut cluster = Cluster::configure_gossip(3, REDIS_PORT, data).await;
+    for config in &mut cluster.configs {
+        *config = config.replace(NO_QUORUM, "");
+    }
+    start_in_turn(&mut cluster, &old_binary()).await;
+    cluster
+}
+
 async fn upgrade_under_load(mut cluster: Cluster) {
     let mut writers = RedisWriters::start(&cluster, fastrand::Rng::with_seed(1)).await;
+    roll_out(&mut cluster, &mut writers, with_required_keys).await;
+    assert_values(&cluster[0], &writers.stop().await).await;
+}
+
+/// Restarts each node in turn as the current build, with its file passed through `edit`.
+async fn roll_out(cluster: &mut Cluster, writers: &mut RedisWriters, edit: impl AsyncFn(String) -> String) {
     cluster.binary = Some(binary());
     for index in 0..3 {
-        cluster.configs[index] = with_required_keys(cluster.configs[index].clone()).await;
+        cluster.configs[index] = edit(cluster.configs[index].clone()).await;
         cluster.stop(index, RECOVERY_TIMEOUT).await;
         cluster.restart(index).await;
         writers.add(&cluster[index]).await;
     }
-    assert_values(&cluster[0], &writers.stop().await).await;
 }
 
 async fn with_required_keys(mut config: String) -> String {
