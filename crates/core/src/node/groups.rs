@@ -18,7 +18,7 @@ use std::{
 
 use parking_lot::RwLock;
 
-use super::{Node, NodeInner};
+use super::{Node, NodeInner, inherited::resume_invalidations};
 use crate::{
     Error, ErrorKind, GroupsExpected, Loader, Locks, Store,
     group::{
@@ -184,12 +184,22 @@ impl Node {
         };
         let resources = self.resources();
         let keep = |group: &Group| resources.iter().for_each(|kept| kept.insert(group.clone()));
-        let Some(prepare) = prepare else { return groups.open(name, config, create, keep) };
+        let backlog = self.0.inherited.of_group(name);
+        if prepare.is_none() && backlog.is_empty() {
+            return groups.open(name, config, create, keep);
+        }
         // This may take seconds, so it must not run under the registry's lock.
         config.check()?;
         let group = create(name.into(), config.clone());
-        prepare(&group);
-        groups.open(name, config, |_, _| group, keep)
+        if !backlog.is_empty() {
+            resume_invalidations(&group, backlog);
+        }
+        if let Some(prepare) = prepare {
+            prepare(&group);
+        }
+        let group = groups.open(name, config, |_, _| group, keep)?;
+        self.0.inherited.forget(name);
+        Ok(group)
     }
 
     /// Offers `editor` to the [edits](Group::edit) of all groups, in place of any editor with the same name. The node

@@ -12,6 +12,7 @@ use super::Node;
 use crate::{
     Error, ErrorKind, Member, Members, Membership, View,
     cluster::{DepartureCause, NodeRun, TenureLog, report_refusals},
+    group::cache::plain_name_of,
     message::{AbsenceReport, LastRun, RollEntry},
     support::spawn_blocking,
     types::{LOOK_TIME_MAX, Refusal},
@@ -68,8 +69,11 @@ impl Node {
 
     pub(super) fn report_absence(&self, member: &NodeRun, group: &str, last_run: LastRun) -> AbsenceReport {
         let slots = self.0.cluster.slots_kept_for(member, last_run);
-        // A node without the group has no invalidations for it.
-        let pending = self.group_for_peer(group).map_or(Vec::new(), |group| group.pending_invalidations());
+        // In this order, a group that opens meanwhile is reported twice instead of not at all.
+        let mut pending = self.0.inherited.of_group(plain_name_of(group));
+        if let Ok(group) = self.group_for_peer(group) {
+            pending.extend(group.pending_invalidations());
+        }
         AbsenceReport { is_complete: slots.is_some(), slots: slots.unwrap_or_default(), pending }
     }
 

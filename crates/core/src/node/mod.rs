@@ -3,6 +3,7 @@
 mod cluster_locks;
 mod consents;
 pub(crate) mod groups;
+mod inherited;
 pub(crate) mod locks;
 pub(crate) mod members;
 mod peer_service;
@@ -83,6 +84,7 @@ struct NodeInner {
     load_locks: Weak<OnceLock<Locks>>,
     tracer: OnceLock<Tracer>,
     stops: stopping::StopNotices,
+    inherited: inherited::InheritedBacklog,
 }
 
 /// The slot of a key and the members responsible for it.
@@ -169,6 +171,7 @@ impl Node {
             load_locks: Arc::downgrade(&resources.load_locks),
             tracer: OnceLock::new(),
             stops: stopping::StopNotices::default(),
+            inherited: inherited::InheritedBacklog::default(),
         });
         Ok(Self(inner, Some(resources)))
     }

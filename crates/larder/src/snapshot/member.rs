@@ -1,17 +1,11 @@
 //! [`MemberRestores`]: loads the saved values of a member of a static list, once its peers have confirmed them (N4).
 
-use std::{
-    sync::{
-        Arc,
-        atomic::{AtomicBool, Ordering::SeqCst},
-    },
-    time::Duration,
+use std::sync::{
+    Arc,
+    atomic::{AtomicBool, Ordering::SeqCst},
 };
 
-use larder_core::{
-    Group, Node,
-    internal::{PendingInvalidation, SavedValues},
-};
+use larder_core::{Group, Node, internal::SavedValues};
 use tokio::{sync::watch, task::spawn_blocking};
 
 use super::{member_record::MemberRecord, reader::SnapshotReader, warn_of_unused_entries};
@@ -34,8 +28,7 @@ impl MemberRestores {
 
     /// Makes the misses of `group` wait for its saved values, and loads those in the background.
     pub(super) fn start(&self, group: &Group, reader: SnapshotReader) {
-        let Some(MemberRecord { last_run, ref backlog, .. }) = self.last else { return };
-        resume_invalidations(group, backlog);
+        let Some(MemberRecord { last_run, .. }) = self.last else { return };
         let mut values = SavedValues::expect(group);
         let mut is_stopping = self.is_stopping.subscribe();
         let has_unconfirmed_values = self.has_unconfirmed_values.clone();
@@ -67,7 +60,7 @@ impl MemberRestores {
         if let Some(last) = self.last.as_ref().filter(|_| self.has_unconfirmed_values()) {
             last_run.stopped_at = last.last_run.stopped_at;
         }
-        let mut backlog = Vec::new();
+        let mut backlog = node.inherited_invalidations();
         for group in groups {
             backlog.extend(group.pending_invalidations().into_iter().map(|pending| (group.name().clone(), pending)));
         }
@@ -76,17 +69,5 @@ impl MemberRestores {
 
     pub(super) fn has_unconfirmed_values(&self) -> bool {
         self.has_unconfirmed_values.load(SeqCst)
-    }
-}
-
-/// Repeats the invalidations of `group` that the last run has not delivered. Other members may have saved those values.
-fn resume_invalidations(group: &Group, backlog: &[(Arc<str>, PendingInvalidation)]) {
-    let now_ms = group.node().clock().wall_ms();
-    let resumed = backlog.iter().filter(|(name, _)| name == group.name()).map(|(_, pending)| PendingInvalidation {
-        age: Duration::from_millis(now_ms.saturating_sub(pending.cutoff.wall_ms())),
-        ..pending.clone()
-    });
-    if let Err(error) = group.adopt_invalidations(resumed.collect()) {
-        tracing::error!(group = %group.name(), %error, "the last run's invalidations are lost: invalidate the group");
     }
 }

@@ -131,7 +131,9 @@ impl Snapshots {
         // New tenures must be later than all that the last run has seen, even if that was ahead of the wall clock.
         let stopped_at = last.as_ref().map(|last| last.last_run.stopped_at);
         node.identity().start_above(self.clock_floor.max(stopped_at.unwrap_or_default()));
-        node.record_tenures(last.map(|last| last.tenures));
+        let (tenures, backlog) = last.map(|last| (last.tenures, last.backlog)).unzip();
+        node.record_tenures(tenures);
+        node.inherit_invalidations(backlog.unwrap_or_default());
         Ok(())
     }
 

@@ -65,8 +65,7 @@ impl Group {
     }
 
     /// Repeats the invalidations that a peer, or this node's last run, has not delivered.
-    #[doc(hidden)]
-    pub fn adopt_invalidations(&self, pending: Vec<PendingInvalidation>) -> Result<(), Error> {
+    pub(crate) fn adopt_invalidations(&self, pending: Vec<PendingInvalidation>) -> Result<(), Error> {
         self.invalidation_courier().adopt(pending)
     }
 

@@ -139,7 +139,6 @@ impl Drop for SavedValues {
 
 /// Gets the report of `peer`, or `None` if it does not answer. Also returns whether it has sent its marks.
 async fn ask_for_report(group: &Group, peer: Arc<str>, last_run: LastRun) -> Option<(AbsenceReport, bool)> {
-    // This comes first, because a peer that is still opening the group refuses it, and would report no backlog.
     let has_sent_marks = group.marks().exchange_with(&peer).await;
     let call = call::absence(group.peer_name().clone(), last_run);
     match group.0.parts.cluster.ask(&peer, call, REPORT_TIMEOUT).await {

@@ -48,15 +48,26 @@ impl Fleet {
     }
 
     async fn start_in(&self, index: usize, dir: &TempDir) -> Running {
+        Running::open(self.start_without_group(index, dir).await)
+    }
+
+    async fn start_without_group(&self, index: usize, dir: &TempDir) -> Node {
         let builder = Node::builder().name(NAMES[index]).listen(self.addresses[index]).membership(self.list.clone());
-        let node = builder
-            .min_members(self.min_members)
-            .drain_timeout(DRAIN_TIMEOUT)
-            .data_dir(dir.path())
-            .start()
-            .await
-            .unwrap();
-        Running { group: node.plain_group("plain").open().unwrap(), node }
+        builder.min_members(self.min_members).drain_timeout(DRAIN_TIMEOUT).data_dir(dir.path()).start().await.unwrap()
+    }
+
+    /// Stops all members, after `b` has accepted the invalidation of a key and of a tag that `c` has saved. Returns those
+    /// two keys, and the other keys of `c`.
+    async fn stopped_with_missed_invalidations() -> (Self, [String; 2], Vec<String>) {
+        let (fleet, [a, b, c]) = Fleet::filled(1).await;
+        let mut own_keys = c.own_keys();
+        let [by_key, by_tag] = [(); 2].map(|()| own_keys.pop().unwrap());
+        c.stop().await;
+        a.stop().await;
+        b.group.core().invalidate(&by_key, SHORT_WAIT).await.unwrap_err();
+        b.group.core().invalidate_tags(&[&by_tag], SHORT_WAIT).await.unwrap_err();
+        b.stop().await;
+        (fleet, [by_key, by_tag], own_keys)
     }
 
     async fn start_all(&self) -> [Running; 3] {
@@ -81,6 +92,10 @@ fn members(addresses: &[SocketAddr]) -> impl Iterator<Item = Member> {
 }
 
 impl Running {
+    fn open(node: Node) -> Self {
+        Self { group: node.plain_group("plain").open().unwrap(), node }
+    }
+
     async fn stop(self) {
         in_time(self.node.shutdown()).await;
     }
@@ -128,14 +143,34 @@ async fn member_applies_the_invalidations_that_it_has_missed_before_it_serves() 
 
 #[tokio::test]
 async fn missed_invalidations_outlast_a_stop_of_all_members() {
-    let (fleet, [a, b, c]) = Fleet::filled(1).await;
-    let mut own_keys = c.own_keys();
-    let [by_key, by_tag] = [(); 2].map(|()| own_keys.pop().unwrap());
-    c.stop().await;
-    a.stop().await;
-    b.group.core().invalidate(&by_key, SHORT_WAIT).await.unwrap_err();
-    b.group.core().invalidate_tags(&[&by_tag], SHORT_WAIT).await.unwrap_err();
-    b.stop().await;
+    let (fleet, [by_key, by_tag], own_keys) = Fleet::stopped_with_missed_invalidations().await;
+    let [_a, _b, c] = fleet.start_all().await;
+    assert_eq!([text(&c.group, &by_key).await, text(&c.group, &by_tag).await], [None, None]);
+    c.assert_has(own_keys).await;
+}
+
+#[tokio::test]
+async fn member_reports_its_saved_invalidations_before_it_opens_their_group() {
+    let (fleet, [by_key, by_tag], own_keys) = Fleet::stopped_with_missed_invalidations().await;
+    let (_a, _b, c) = tokio::join!(fleet.start(0), fleet.start_without_group(1, &fleet.dirs[1]), fleet.start(2));
+    assert_eq!([text(&c.group, &by_key).await, text(&c.group, &by_tag).await], [None, None]);
+    c.assert_has(own_keys).await;
+}
+
+#[tokio::test]
+async fn saved_invalidations_are_repeated_although_the_saved_values_are_not_used() {
+    let (fleet, ..) = Fleet::stopped_with_missed_invalidations().await;
+    let b = fleet.start_without_group(1, &fleet.dirs[1]).await;
+    let group = b.plain_group("plain").warm_restart(false).open().unwrap();
+    assert_eq!(group.core().pending_invalidations().len(), 2);
+}
+
+#[tokio::test]
+async fn saved_invalidations_outlast_a_run_without_their_group() {
+    let (fleet, [by_key, by_tag], own_keys) = Fleet::stopped_with_missed_invalidations().await;
+    let b = fleet.start_without_group(1, &fleet.dirs[1]).await;
+    b.plain_group("other").open().unwrap();
+    in_time(b.shutdown()).await;
     let [_a, _b, c] = fleet.start_all().await;
     assert_eq!([text(&c.group, &by_key).await, text(&c.group, &by_tag).await], [None, None]);
     c.assert_has(own_keys).await;
