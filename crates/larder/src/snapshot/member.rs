@@ -28,8 +28,9 @@ impl MemberRestores {
 
     /// Makes the misses of `group` wait for its saved values, and loads those in the background.
     pub(super) fn start(&self, group: &Group, reader: SnapshotReader) {
-        let Some(MemberRecord { last_run, .. }) = self.last else { return };
-        let mut values = SavedValues::expect(group);
+        let Some(MemberRecord { last_run, ref backlog, .. }) = self.last else { return };
+        let backlog = backlog.iter().filter(|(name, _)| name == group.name()).map(|(_, pending)| pending);
+        let mut values = SavedValues::expect(group, backlog);
         let mut is_stopping = self.is_stopping.subscribe();
         let has_unconfirmed_values = self.has_unconfirmed_values.clone();
         let name = group.name().clone();

@@ -35,11 +35,20 @@ pub struct SavedValues {
 
 impl SavedValues {
     /// Makes the misses of a group with neither an origin nor copies wait. No request may have reached it yet.
+    ///
+    /// `backlog` has the invalidations that were saved with the values. A repeat of one may already have found its key
+    /// missing and ended, so they are applied here too.
     #[must_use]
-    pub fn expect(group: &Group) -> Self {
+    pub fn expect<'a>(group: &Group, backlog: impl IntoIterator<Item = &'a PendingInvalidation>) -> Self {
         let slots = group.0.parts.cluster.view().own_slots().clone();
         let arrival = group.moves().contents.expect_saved(&slots, |key| group.cache().slot_of(key));
-        Self { group: group.clone(), arrival, slots, invalidated: HashMap::new() }
+        let mut values = Self { group: group.clone(), arrival, slots, invalidated: HashMap::new() };
+        for pending in backlog {
+            if let InvalidationTarget::Key(key) = &pending.target {
+                values.invalidate_key(key.clone(), pending.cutoff_max);
+            }
+        }
+        values
     }
 
     /// Returns the group that the values belong to.
@@ -109,14 +118,16 @@ impl SavedValues {
         let mut marks = Vec::new();
         for PendingInvalidation { target, cutoff, cutoff_max, .. } in pending {
             match target {
-                InvalidationTarget::Key(key) => {
-                    let until = self.invalidated.entry(key).or_default();
-                    *until = cutoff_max.max(*until);
-                }
+                InvalidationTarget::Key(key) => self.invalidate_key(key, cutoff_max),
                 InvalidationTarget::Marks(raised) => marks.extend(raised.into_iter().map(|mark| (mark, cutoff))),
             }
         }
         self.group.marks().merge(&marks).map_err(|_| "an invalidation of them has a time that is far ahead")
+    }
+
+    fn invalidate_key(&mut self, key: Key, cutoff: HybridTime) {
+        let until = self.invalidated.entry(key).or_default();
+        *until = cutoff.max(*until);
     }
 
     /// Runs `store` for a saved value, unless its key has changed since it was saved.

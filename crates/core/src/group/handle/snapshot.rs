@@ -214,6 +214,7 @@ mod tests {
     use crate::{
         GroupConfig, Member, Members, Node, NodeConfig, Ring,
         group::TIMEOUT_DEFAULT,
+        message::{InvalidationTarget, PendingInvalidation},
         support::without_rule,
         testing::{clock::TokioClock, fake_peer::FakeNetwork},
     };
@@ -224,6 +225,11 @@ mod tests {
         let config = NodeConfig { name, http, ring: Ring::Slots, incarnation: 1, seed: 1, clock, transport };
         let node = Node::new(config, Members::new([Member::new("a", "a:1")]).unwrap()).unwrap();
         node.open_group("g", GroupConfig::default(), None).unwrap()
+    }
+
+    fn entry_from(load_start: HybridTime) -> SavedEntry<'static> {
+        let (version, rank) = (Version::new(load_start, 7), EvictionRank::Put { is_active: true, heat: 0 });
+        SavedEntry { key: b"k", value: Some("v".into()), version, load_start, expiry_ms: None, rank }
     }
 
     fn is_invalidation_acknowledged(group: &Group) -> bool {
@@ -241,13 +247,26 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
+    async fn saved_invalidation_applies_although_it_is_no_longer_pending() {
+        let is_restored = |invalidated_key: &[u8]| {
+            let group = lone_group();
+            let saved_at_ms = group.node().clock().wall_ms();
+            let time = HybridTime::from_bits(saved_at_ms << 16);
+            let target = InvalidationTarget::Key(Key::copy_from(invalidated_key).unwrap());
+            let invalidation = PendingInvalidation { target, cutoff: time, cutoff_max: time, age: Duration::ZERO };
+            let values = SavedValues::expect(&group, [&invalidation]);
+            ThawingGroup::new(&group, Some(&values), saved_at_ms).unwrap().restore([entry_from(time)].into_iter());
+            group.cache().store().peek(b"k", group.cache().now()).is_some()
+        };
+        assert_eq!([is_restored(b"k"), is_restored(b"other")], [false, true]);
+    }
+
+    #[tokio::test(start_paused = true)]
     async fn without_n3_a_restored_entry_survives_its_invalidation() {
         let survives = || {
             let group = lone_group();
             let saved_at_ms = group.node().clock().wall_ms() + 5_000;
-            let load_start = HybridTime::from_bits(saved_at_ms << 16);
-            let (version, rank) = (Version::new(load_start, 7), EvictionRank::Put { is_active: true, heat: 0 });
-            let entry = SavedEntry { key: b"k", value: Some("v".into()), version, load_start, expiry_ms: None, rank };
+            let entry = entry_from(HybridTime::from_bits(saved_at_ms << 16));
             ThawingGroup::new(&group, None, saved_at_ms).unwrap().restore([entry].into_iter());
             let is_cached = || group.cache().store().peek(b"k", group.cache().now()).is_some();
             assert!(is_cached() && is_invalidation_acknowledged(&group));
