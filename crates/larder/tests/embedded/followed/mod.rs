@@ -25,31 +25,31 @@ const NO_OLD_VALUES: &str = "ALTER TABLE a REPLICA IDENTITY DEFAULT; ALTER TABLE
 const LONG_ROUNDS: usize = 80;
 
 #[tokio::test]
-#[ignore = "needs postgres"]
+#[ignore = "needs postgres, an idle machine"]
 async fn gets_after_sync_equal_the_direct_query() {
     run(0, "", 20).await;
 }
 
 #[tokio::test]
-#[ignore = "needs postgres, minutes"]
+#[ignore = "needs postgres, an idle machine, minutes"]
 async fn many_rounds_with_nested_loops() {
     run(1, NESTED_LOOPS, LONG_ROUNDS).await;
 }
 
 #[tokio::test]
-#[ignore = "needs postgres, minutes"]
+#[ignore = "needs postgres, an idle machine, minutes"]
 async fn many_rounds_with_hash_joins() {
     run(2, HASH_JOINS, LONG_ROUNDS).await;
 }
 
 #[tokio::test]
-#[ignore = "needs postgres, minutes"]
+#[ignore = "needs postgres, an idle machine, minutes"]
 async fn many_rounds_with_merge_joins() {
     run(3, MERGE_JOINS, LONG_ROUNDS).await;
 }
 
 #[tokio::test]
-#[ignore = "needs postgres, minutes"]
+#[ignore = "needs postgres, an idle machine, minutes"]
 async fn many_rounds_without_old_values() {
     run(4, NO_OLD_VALUES, LONG_ROUNDS).await;
 }
