@@ -5,7 +5,7 @@
 use std::{fmt::Display, io, time::Duration};
 
 use redis::{
-    AsyncConnectionConfig, ConnectionAddr, FromRedisValue, Pipeline, RedisConnectionInfo, Value,
+    AsyncConnectionConfig, ConnectionAddr, FromRedisValue, InfoDict, Pipeline, RedisConnectionInfo, Value,
     aio::{ConnectionLike, MultiplexedConnection},
     pipe,
 };
@@ -111,9 +111,9 @@ impl ImportConnection {
     }
 
     /// Larder answers `INFO` for any token, so a server that refuses it is not Larder.
-    pub(super) async fn is_larder(&self) -> Result<bool, Failure> {
-        let info = self.try_send::<(String,)>(pipe().cmd("INFO").arg("server")).await?;
-        Ok(info.is_ok_and(|(info,)| info.contains("\nlarder_version:")))
+    pub(super) async fn larder_version(&self) -> Result<Option<String>, Failure> {
+        let info = self.try_send::<(InfoDict,)>(pipe().cmd("INFO").arg("server")).await?;
+        Ok(info.ok().and_then(|(info,)| info.get("larder_version")))
     }
 }
 

@@ -8,6 +8,7 @@ mod audit;
 mod connection;
 mod endpoint;
 mod entry;
+mod previous_release;
 mod report;
 mod source;
 mod survey;
@@ -96,7 +97,7 @@ fn password_from_env(target: &RedisEndpoint, credentials: &Credentials) -> Optio
 
 async fn import(args: &ImportArgs, source: &RedisEndpoint, target: RedisEndpoint) -> Result<(), Failure> {
     let mut target = TargetWriter::open(target, args.replace).await?;
-    let databases = survey::databases(source).await?;
+    let databases = survey::databases(source, &target.version).await?;
     // A database that Larder lacks fails the import before anything is written.
     for database in &databases {
         target.select_for(database.number).await?;

@@ -6,7 +6,7 @@ use std::collections::{BTreeSet, HashMap};
 
 use redis::{InfoDict, Value, from_redis_value_ref, pipe};
 
-use super::{connection::ImportConnection, endpoint::RedisEndpoint};
+use super::{connection::ImportConnection, endpoint::RedisEndpoint, previous_release};
 use crate::commands::Failure;
 
 /// How many databases are tried. Redis has 16 by default, but a proxy may accept any number.
@@ -20,10 +20,12 @@ pub(super) struct SourceDatabase {
 }
 
 /// Returns the databases that have keys, among those that the source's URL covers.
-pub(super) async fn databases(source: &RedisEndpoint) -> Result<Vec<SourceDatabase>, Failure> {
+pub(super) async fn databases(source: &RedisEndpoint, target_version: &str) -> Result<Vec<SourceDatabase>, Failure> {
     let connection = ImportConnection::open(source, 0).await?;
     // Addresses would not show whether the source and the target are nodes of the same cluster.
-    if connection.is_larder().await? {
+    if let Some(version) = connection.larder_version().await?
+        && !previous_release::is_upgrade(&version, target_version)
+    {
         return Err(Failure::usage(format!("{source} is a Larder node: name the Redis or Valkey server to copy from")));
     }
     let mut databases = Vec::new();

@@ -28,6 +28,10 @@ async fn single_node_without_a_data_directory_loses_no_key_in_an_import() {
     }
 
     let [source, target] = [&old[0], &new].map(|node| format!("redis://{}", node.redis_address.unwrap()));
+    for (from, to) in [(&target, &source), (&source, &source)] {
+        let refused = run_larder(&["import", from, "--to", to]).await;
+        assert_eq!(refused.status.code(), Some(2), "{refused:?}");
+    }
     let imported = run_larder(&["import", &source, "--to", &target]).await;
 
     assert!(imported.status.success(), "{imported:?}");
