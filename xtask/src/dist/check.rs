@@ -1,11 +1,12 @@
-//! `deploy`: runs the tests of the packages, the Helm chart and the sizing formulas, with a debug build.
+//! `deploy`: runs the tests of the packages and the Helm chart with a debug build, and those of the sizing formulas.
 
 use std::env;
 
-use super::{build_test_daemon, pack};
+use super::{BUILD_DAEMON, build_daemon, build_test_daemon, pack};
 use crate::{
     TaskResult,
-    command::{run, succeeds},
+    clients::BINARY_ENV,
+    command::{cargo, run, succeeds},
     needs::{self, Prerequisite},
     suite::tests_in,
     workspace,
@@ -42,6 +43,8 @@ pub(crate) fn chart() -> TaskResult {
         .try_for_each(|tests| run(tests_in(tests, &[]).env("PATH", &path)))
 }
 
+/// Measures a release build. The formulas count the resident code, and a debug build's alone exceeds their 64 MiB.
 pub(crate) fn sizing() -> TaskResult {
-    run(&mut tests_in("deploy::sizing::", &[]))
+    let binary = build_daemon(&mut cargo(BUILD_DAEMON))?;
+    run(tests_in("deploy::sizing::", &[]).env(BINARY_ENV, binary))
 }
