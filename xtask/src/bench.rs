@@ -27,7 +27,6 @@ pub(crate) fn measure(name: &str, arguments: &[&str]) -> TaskResult {
         .ok_or_else(|| format!("There is no benchmark {name}. `cargo xtask bench` lists them."))?;
     match name {
         "behind" => needs::POSTGRES.require()?,
-        "shop" => [needs::POSTGRES, needs::REDIS].iter().try_for_each(Prerequisite::require)?,
         "locks" => needs::LOCK_SERVERS.iter().try_for_each(Prerequisite::require)?,
         _ => {}
     }

@@ -53,15 +53,20 @@ fn try_compare(arguments: &[&str]) -> TaskResult {
     let mut comparison = cargo(all);
     let runs = |name: &str| arguments.iter().any(|argument| *argument == name || *argument == "all");
     let has_daemon = arguments.iter().any(|argument| argument.starts_with("--larder"));
-    if ["churn", "proxies", "hop"].into_iter().any(runs) && !has_daemon {
+    if ["churn", "proxies", "hop", "shop"].into_iter().any(runs) && !has_daemon {
         run_to_stderr(&mut cargo(BUILD_DAEMON))?;
     }
-    let skipped: Vec<String> =
-        [("churn", needs::CHURN), ("proxies", needs::PROXIES), ("hop", needs::HOP), ("peer", needs::PEERS)]
-            .into_iter()
-            .filter(|(name, _)| runs(name))
-            .map(|(_, programs)| needs::install_for_comparison(programs).to_string())
-            .collect();
+    let skipped: Vec<String> = [
+        ("churn", needs::CHURN),
+        ("proxies", needs::PROXIES),
+        ("hop", needs::HOP),
+        ("shop", needs::SHOP),
+        ("peer", needs::PEERS),
+    ]
+    .into_iter()
+    .filter(|(name, _)| runs(name))
+    .map(|(_, programs)| needs::install_for_comparison(programs).to_string())
+    .collect();
     if !skipped.is_empty() {
         comparison.env(needs::SKIP_ENV, skipped.join(","));
     }

@@ -74,7 +74,7 @@ After changing
 To measure
   bench     [NAME]: list the benchmarks, or run one
   compare   all [--traces DIR] [--charts DIR]: measure what BENCHMARKS.md shows
-            store|memory|latency|hit-ratio|typed|peer|churn|proxies|hop|workers [--help]: one comparison
+            store|memory|latency|hit-ratio|typed|peer|churn|proxies|shop|hop|workers [--help]: one comparison
             redis [--binary FILE]: the Redis port vs. the redis-server, valkey-server, memcached and nutcracker on PATH
 
 Before a release

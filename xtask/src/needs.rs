@@ -288,6 +288,12 @@ pub(crate) const PROXIES: &[Prerequisite] = &[COMPARED_GO, COMPARED_NGINX, VARNI
 /// The prerequisites of the hop comparison.
 pub(crate) const HOP: &[Prerequisite] = &[COMPARED_NGINX, WRK];
 
+/// The prerequisites of the shop comparison.
+pub(crate) const SHOP: &[Prerequisite] = &[
+    Prerequisite { used_by: "the comparison of a shop's caches", ..POSTGRES },
+    Prerequisite { used_by: "the comparison of a shop's caches", ..REDIS },
+];
+
 /// The prerequisites of the peer comparison.
 pub(crate) const PEERS: &[Prerequisite] =
     &[COMPARED_GO, Prerequisite { used_by: "the comparison with Redis", ..REDIS }, MEMCACHED];

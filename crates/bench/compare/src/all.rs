@@ -40,6 +40,7 @@ pub(crate) fn run(options: &AllOptions) -> BenchResult<()> {
         vec!["peer", TLS_PEERS, "--value-size=4096", "--callers=64", "--seconds=0.4", "--rounds=11"],
         vec!["hop", "--rounds=7"],
         ["proxies", proxies_chart].into_iter().chain(traces(1)).collect(),
+        vec!["shop"],
         vec!["churn", churn_chart, "--only=larder,golang/groupcache", "--nodes=3"],
         vec!["store", STORES, "--keys=100000", "--load=reads,95/5,50/50", "--turn-ms=200"],
         vec!["memory", STORES, "--values=100,4096"],

@@ -20,6 +20,7 @@ mod peer;
 mod picture;
 mod process;
 mod proxies;
+mod shop;
 mod speed;
 mod systems;
 mod trace;
@@ -74,6 +75,8 @@ enum Comparison {
     Churn(churn::ChurnOptions),
     /// Three nodes in front of a slow origin, beside nginx, Varnish and golang/groupcache, and the CPU of a hit.
     Proxies(proxies::ProxiesOptions),
+    /// A shop in PostgreSQL with followed queries, beside triggers that notify and Redis with cache-aside.
+    Shop(shop::ShopOptions),
     /// Server CPU of an HTTP get at the owner and through another node, and in larger clusters.
     Hop(hop::HopOptions),
     /// The rate of the Redis port with one worker and with two.
@@ -99,7 +102,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         Comparison::Peer(_) => &peer::NAMES,
         Comparison::Churn(_) => &churn::NAMES,
         Comparison::Proxies(_) => &proxies::SYSTEMS.map(|(name, _)| name),
-        Comparison::Hop(_) => &["larder"],
+        Comparison::Hop(_) | Comparison::Shop(_) => &["larder"],
         _ => &systems::NAMES,
     };
     if let Some(unknown) = systems.iter().find(|name| !all.contains(&name.as_str())) {
@@ -164,6 +167,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
                 hits.iter().for_each(|costs| print!("\n{costs}"));
             }
         }
+        Comparison::Shop(options) => print(&shop::run(options)?, json, shop::ShopRow::line),
         Comparison::Hop(options) => match hop::run(options)? {
             Some(report) if json => println!("{}", serde_json::json!({ "suite": "hop", "report": report })),
             Some(report) => print!("{report}"),

@@ -2,7 +2,7 @@
 
 use redis::{AsyncTypedCommands, aio::MultiplexedConnection};
 
-use crate::systems::{Database, PAGES, Write};
+use super::systems::{Database, PAGES, Write};
 
 pub(crate) async fn get(redis: &mut MultiplexedConnection, database: &Database, view: &str, key: &[i32]) -> String {
     let name = format!("{view}:{key:?}");

@@ -1,11 +1,11 @@
 //! The shop's database, and each way of caching it.
 
-use std::time::Duration;
+use std::{path::Path, time::Duration};
 
 use futures_util::future::join_all;
 use http::Method;
 use larder_testkit::{
-    daemon::{Daemon, run_larder, write_config},
+    daemon::{Daemon, command_for, write_config},
     http::client::{Connection, get, request},
     loopback::free_address,
     poll::poll_until,
@@ -15,10 +15,11 @@ use larder_testkit::{
     },
 };
 use redis::aio::MultiplexedConnection;
+use serde::Serialize;
 use tokio::time::sleep;
 use tokio_postgres::{NoTls, Statement};
 
-use crate::cache_aside;
+use super::cache_aside;
 
 pub(crate) const PRODUCTS: i32 = 2_000;
 pub(crate) const CATEGORIES: i32 = 40;
@@ -53,7 +54,7 @@ const TRIGGERS: &str = include_str!("triggers.sql");
 /// Triggers have no way to wait for their notifications, so a client that wants to read its own writes pauses.
 const TRIGGER_PAUSE: Duration = Duration::from_millis(5);
 
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize)]
 pub(crate) enum Kind {
     Uncached,
     Follow,
@@ -92,7 +93,7 @@ pub(crate) struct Shop {
 }
 
 impl Shop {
-    pub(crate) async fn start(kind: Kind) -> Self {
+    pub(crate) async fn start(kind: Kind, larder: &Path) -> Self {
         let mut settings = vec!["shared_preload_libraries=pg_stat_statements", "wal_level=replica"];
         settings.extend(LOGICAL_SETTINGS.into_iter().filter(|_| kind == Kind::Follow));
         let postgres = PostgresServer::start_synced(&settings);
@@ -105,8 +106,11 @@ impl Shop {
             ALTER TABLE products ADD PRIMARY KEY (id); CREATE INDEX ON products (category);
             ALTER TABLE prices ADD PRIMARY KEY (product); ALTER TABLE stock ADD PRIMARY KEY (product); ANALYZE"
         ));
-        let nodes =
-            if matches!(kind, Kind::Follow | Kind::Triggers) { start_nodes(kind, &postgres).await } else { Vec::new() };
+        let nodes = if matches!(kind, Kind::Follow | Kind::Triggers) {
+            start_nodes(kind, &postgres, larder).await
+        } else {
+            Vec::new()
+        };
         Self { kind, nodes, redis: (kind == Kind::CacheAside).then(RedisServer::start), postgres }
     }
 
@@ -133,7 +137,7 @@ impl Shop {
     }
 }
 
-async fn start_nodes(kind: Kind, postgres: &PostgresServer) -> Vec<Daemon> {
+async fn start_nodes(kind: Kind, postgres: &PostgresServer, larder: &Path) -> Vec<Daemon> {
     let group = |(name, key, select): (&str, &str, &str)| {
         let feed = if kind == Kind::Follow { "follow = true".to_owned() } else { format!("listen = '{name}'") };
         let url = postgres.url();
@@ -144,9 +148,8 @@ async fn start_nodes(kind: Kind, postgres: &PostgresServer) -> Vec<Daemon> {
     let groups = VIEWS.map(group).concat();
     if kind == Kind::Follow {
         let (_dir, path) = write_config(&groups);
-        postgres
-            .admin()
-            .run(str::from_utf8(&run_larder(&["explain", "--sql", "--config", &path]).await.stdout).unwrap());
+        let set_up = command_for(larder).args(["explain", "--sql", "--config", &path]).output().unwrap();
+        postgres.admin().run(str::from_utf8(&set_up.stdout).unwrap());
     } else {
         postgres.admin().run(TRIGGERS);
     }
@@ -155,7 +158,8 @@ async fn start_nodes(kind: Kind, postgres: &PostgresServer) -> Vec<Daemon> {
     let nodes = join_all(peers.map(async |(name, address)| {
         let node =
             format!("[node]\nname = '{name}'\npeer = '{address}'\nlisten = '127.0.0.1:0'\nadmin = '127.0.0.1:0'");
-        Daemon::start(&format!("{node}\n[cluster]\ndiscovery = 'static'\nmembers = {members:?}\n{groups}")).await
+        let config = format!("{node}\n[cluster]\ndiscovery = 'static'\nmembers = {members:?}\n{groups}");
+        Daemon::serve(&mut command_for(larder), &config, &[]).ready().await
     }));
     let nodes = nodes.await;
     let sum = async |name| join_all(nodes.iter().map(|node| node.metric(name))).await.into_iter().sum::<u64>();

@@ -1,21 +1,31 @@
-//! Caches a shop's product pages and lists in three ways: followed queries, triggers that notify, and Redis with
+//! `shop`: caches product pages and lists in three ways: followed queries, triggers that notify, and Redis with
 //! cache-aside. Measures the database's reads, stale reads, the delay of a change, commits a second and CPU.
 //!
 //! Each system has a PostgreSQL of its own with the default durability, and Larder has three nodes.
 
-#![expect(clippy::unwrap_used, clippy::disallowed_methods, reason = "a benchmark")]
+#![expect(clippy::unwrap_used, reason = "a failed request ends the comparison")]
 
 mod cache_aside;
 mod systems;
 
-use std::time::{Duration, Instant};
+use std::{
+    fs,
+    path::{Path, PathBuf},
+    time::Duration,
+};
 
 use fastrand::Rng;
 use futures_util::future::{join, join_all};
 use larder_bench::Scaled;
-use tokio::time::interval_at;
+use larder_testkit::needs;
+use serde::Serialize;
+use tokio::{
+    runtime,
+    time::{interval, sleep},
+};
 
 use self::systems::{CATEGORIES, Kind, PAGES, PRODUCTS, Shop, Write};
+use crate::{clock::Stopwatch, cluster::DAEMON, process::BenchResult};
 
 const READS: Scaled<u32> = Scaled::new(18_000, 100);
 const READS_PER_WRITE: u32 = 50;
@@ -27,24 +37,64 @@ const WRITERS: u64 = 16;
 /// A change that takes longer than this to appear counts as lost.
 const DELAY_MAX: Duration = Duration::from_millis(100);
 
-#[tokio::main(flavor = "current_thread")]
-async fn main() {
+#[derive(clap::Args)]
+pub(crate) struct ShopOptions {
+    /// The path of the daemon binary.
+    #[arg(long, default_value = DAEMON.get())]
+    larder: PathBuf,
+}
+
+#[derive(Serialize)]
+pub(crate) struct ShopRow {
+    kind: Kind,
+    glue_lines: usize,
+    database_reads: i64,
+    staleness: Staleness,
+    commits_per_second: f64,
+    to_uncached: f64,
+    larder_cores: f64,
+}
+
+#[derive(Serialize)]
+struct Staleness {
+    reads_at_once: u32,
+    reads_after_sync: u32,
+    delay_p50_ms: f64,
+    delay_p99_ms: f64,
+}
+
+impl ShopRow {
+    pub(crate) fn line(&self) -> String {
+        let Self { kind, glue_lines, database_reads, staleness, commits_per_second, to_uncached, larder_cores } = self;
+        let Staleness { reads_at_once, reads_after_sync, delay_p50_ms, delay_p99_ms } = staleness;
+        format!(
+            "{kind:?}: {glue_lines} lines of glue, {database_reads} database reads; \
+             {reads_at_once} stale reads at once, {reads_after_sync} after sync; \
+             ms until visible p50 {delay_p50_ms:.1} p99 {delay_p99_ms:.1}; \
+             {commits_per_second:.0} commits/s, {to_uncached:.2} × uncached; {larder_cores:.2} cores"
+        )
+    }
+}
+
+/// Returns no rows if a server is missing.
+pub(crate) fn run(options: &ShopOptions) -> BenchResult<Vec<ShopRow>> {
+    if !(needs::is_available("postgres") && needs::is_available("redis")) {
+        eprintln!("skipped: this comparison needs PostgreSQL and Redis");
+        return Ok(Vec::new());
+    }
+    // The daemon runs in a directory of its own.
+    let larder = fs::canonicalize(&options.larder).map_err(|error| format!("{}: {error}", options.larder.display()))?;
+    Ok(runtime::Builder::new_current_thread().enable_all().build()?.block_on(measure(&larder)))
+}
+
+async fn measure(larder: &Path) -> Vec<ShopRow> {
     let mut shops = Vec::new();
     for kind in [Kind::Uncached, Kind::Follow, Kind::Triggers, Kind::CacheAside] {
-        shops.push(Shop::start(kind).await);
+        shops.push(Shop::start(kind, larder).await);
     }
-    println!(
-        "| system | glue | reads | stale at once | stale after sync | p50, ms | p99, ms | commits/s | ratio | CPU |"
-    );
-    let mut lines = Vec::new();
+    let mut reads = Vec::new();
     for shop in &shops {
-        lines.push(format!(
-            "| {:?} | {} | {} | {}",
-            shop.kind,
-            shop.kind.glue_lines(),
-            replay(shop).await,
-            race(shop).await
-        ));
+        reads.push((replay(shop).await, race(shop).await));
     }
     let mut rounds = Vec::new();
     for _ in 0..ROUNDS.get() {
@@ -54,11 +104,19 @@ async fn main() {
         }
         rounds.push(rates);
     }
-    for (place, (shop, line)) in shops.iter().zip(lines).enumerate() {
-        let rate = quantile(rounds.iter().map(|rates| rates[place]), 50);
-        let ratio = quantile(rounds.iter().map(|rates| rates[place] / rates[0]), 50);
-        println!("{line} | {rate:.0} | {ratio:.2} | {:.2} |", cores_at_1000_changes(shop).await);
+    let mut rows = Vec::new();
+    for (place, (shop, (database_reads, staleness))) in shops.iter().zip(reads).enumerate() {
+        rows.push(ShopRow {
+            kind: shop.kind,
+            glue_lines: shop.kind.glue_lines(),
+            database_reads,
+            staleness,
+            commits_per_second: quantile(rounds.iter().map(|rates| rates[place]), 50),
+            to_uncached: quantile(rounds.iter().map(|rates| rates[place] / rates[0]), 50),
+            larder_cores: cores_at_1000_changes(shop).await,
+        });
     }
+    rows
 }
 
 fn quantile(samples: impl Iterator<Item = f64>, percent: usize) -> f64 {
@@ -96,7 +154,7 @@ async fn replay(shop: &Shop) -> i64 {
 }
 
 /// Changes a price again and again while another client reads its page.
-async fn race(shop: &Shop) -> String {
+async fn race(shop: &Shop) -> Staleness {
     let (mut writer, mut reader, mut rival) = (shop.client().await, shop.client().await, shop.client().await);
     let (mut stale, mut delays) = ([0, 0], Vec::new());
     for round in 0..2 * RACES.get() {
@@ -106,7 +164,7 @@ async fn race(shop: &Shop) -> String {
         writer.write(1, Write::Sale).await;
         writer.sync().await;
         join(rival.get("product", &[1]), writer.write(1, Write::Price(cents))).await;
-        let committed = Instant::now();
+        let committed = Stopwatch::start();
         if syncs {
             writer.sync().await;
         }
@@ -117,13 +175,13 @@ async fn race(shop: &Shop) -> String {
         }
         delays.extend((!syncs).then(|| committed.elapsed().as_secs_f64() * 1e3));
     }
-    let [p50, p99] = [50, 99].map(|percent| quantile(delays.iter().copied(), percent));
-    format!("{} | {} | {p50:.1} | {p99:.1}", stale[0], stale[1])
+    let [delay_p50_ms, delay_p99_ms] = [50, 99].map(|percent| quantile(delays.iter().copied(), percent));
+    Staleness { reads_at_once: stale[0], reads_after_sync: stale[1], delay_p50_ms, delay_p99_ms }
 }
 
 async fn commit_rate(shop: &Shop) -> f64 {
     let clients = join_all((0..WRITERS).map(|_| shop.client())).await;
-    let (began, time) = (Instant::now(), Duration::from_millis(ROUND_MS.get()));
+    let (began, time) = (Stopwatch::start(), Duration::from_millis(ROUND_MS.get()));
     let writers = clients.into_iter().zip(0..).map(async |(mut client, seed)| {
         let (mut rng, mut commits) = (Rng::with_seed(seed), 0_u32);
         while began.elapsed() < time {
@@ -140,10 +198,10 @@ async fn commit_rate(shop: &Shop) -> f64 {
 /// Returns the cores that Larder's nodes use together.
 async fn cores_at_1000_changes(shop: &Shop) -> f64 {
     let clients = join_all((0..WRITERS).map(|_| shop.client())).await;
-    let (began, cpu) = (Instant::now(), shop.cpu_seconds().await);
+    let (began, cpu) = (Stopwatch::start(), shop.cpu_seconds().await);
     let writers = clients.into_iter().zip(0..).map(async |(mut client, seed)| {
-        let first = tokio::time::Instant::now() + Duration::from_millis(seed);
-        let (mut rng, mut ticks) = (Rng::with_seed(seed), interval_at(first, Duration::from_millis(WRITERS)));
+        sleep(Duration::from_millis(seed)).await;
+        let (mut rng, mut ticks) = (Rng::with_seed(seed), interval(Duration::from_millis(WRITERS)));
         for _ in 0..3 * ROUND_MS.get() / WRITERS {
             ticks.tick().await;
             client.write(rng.i32(1..=PRODUCTS), Write::Sale).await;
