@@ -47,7 +47,7 @@ struct Arguments {
     /// Print the results as JSON.
     #[arg(long, global = true)]
     json: bool,
-    /// Measure only these systems.
+    /// Measure only these systems. `hop` and `shop` always measure all of theirs.
     #[arg(long, visible_alias = "only", global = true, value_delimiter = ',')]
     systems: Vec<String>,
     /// Run briefly to check that the benchmark works. The numbers are meaningless.
