@@ -13,7 +13,7 @@ mod plan;
 #[cfg(test)]
 mod tests;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet, VecDeque, btree_map::Entry};
 
 use serde_json::Value as Json;
 use tokio_postgres::types::Type;
@@ -67,7 +67,7 @@ pub(super) struct TableShape {
 }
 
 /// Which keys a row can affect through one scan. If it has neither bindings nor a lookup, those are all.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub(super) struct Rule {
     pub(super) table: u32,
     /// An update that changes none of these columns affects no key.
@@ -78,7 +78,7 @@ pub(super) struct Rule {
 }
 
 /// Finds further parts of the key in other tables.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub(super) struct Lookup {
     /// The column of the changed row whose values are looked up.
     pub(super) column: String,
@@ -93,14 +93,16 @@ struct Scan<'tables> {
     node: NodeId,
     table: &'tables TableShape,
     bound: BTreeMap<usize, String>,
-    links: Vec<Link>,
+    /// The links whose partner it is.
+    dependents: Vec<Link>,
     /// The link that its lookup follows.
     via: Option<Link>,
 }
 
-/// A row of a scan counts only together with a row of the scan `partner` that has the same value.
+/// A row of the scan `own` counts only together with a row of the scan `partner` that has the same value.
 #[derive(Clone)]
 struct Link {
+    own: usize,
     column: String,
     partner: usize,
     partner_column: String,
@@ -115,6 +117,8 @@ enum Side {
 struct Derivation<'input> {
     plan: Plan<'input>,
     scans: Vec<Scan<'input>>,
+    /// The scan that each alias stands for. The server makes aliases unique; one that is not stands for no scan.
+    aliases: HashMap<&'input str, Option<usize>>,
     parts: &'input [Option<Comparable>],
     first_parameter: usize,
 }
@@ -128,24 +132,24 @@ pub(super) fn derive(
     first_parameter: usize,
 ) -> Result<Vec<Rule>, String> {
     let plan = Plan::new(plan)?;
-    let scans = plan.nodes_with("Relation Name").map(|node| {
+    let tables: HashMap<_, _> =
+        tables.iter().map(|table| (table.path.each_ref().map(String::as_str), *table)).collect();
+    let mut scans = Vec::new();
+    let mut aliases = HashMap::new();
+    for node in plan.nodes_with("Relation Name") {
         let path = [plan.text(node, "Schema"), plan.text(node, "Relation Name")];
-        let table = tables.iter().find(|table| table.path == path).ok_or_else(|| format!("table {path:?}"))?;
-        Ok(Scan { node, table, bound: BTreeMap::new(), links: Vec::new(), via: None })
-    });
-    let scans = scans.collect::<Result<_, String>>()?;
-    let mut derivation = Derivation { plan, scans, parts, first_parameter };
+        let table = tables.get(&path).ok_or_else(|| format!("table {path:?}"))?;
+        aliases.entry(plan.text(node, "Alias")).and_modify(|scan| *scan = None).or_insert(Some(scans.len()));
+        scans.push(Scan { node, table, bound: BTreeMap::new(), dependents: Vec::new(), via: None });
+    }
+    let mut derivation = Derivation { plan, scans, aliases, parts, first_parameter };
     derivation.read_scan_conditions();
     derivation.read_join_conditions();
     derivation.spread_bindings();
     derivation.choose_lookups();
-    let mut rules = Vec::new();
-    for rule in derivation.scans.iter().map(|scan| derivation.rule_of(scan)) {
-        if !rules.contains(&rule) {
-            rules.push(rule);
-        }
-    }
-    Ok(rules)
+    let mut seen = HashSet::new();
+    let rules = derivation.scans.iter().map(|scan| derivation.rule_of(scan));
+    Ok(rules.filter(|rule| seen.insert(rule.clone())).collect())
 }
 
 impl Derivation<'_> {
@@ -159,7 +163,7 @@ impl Derivation<'_> {
                     Some([Side::Column { scan, name }, Side::Column { scan: partner, name: partner_column }])
                         if scan == own =>
                     {
-                        self.link(own, Link { column: name, partner, partner_column });
+                        self.link(Link { own, column: name, partner, partner_column });
                     }
                     _ => {}
                 }
@@ -174,15 +178,16 @@ impl Derivation<'_> {
                     self.resolve_equality(terms)
                     && self.plan.needs_partner(self.scans[scan].node, self.scans[partner].node, join)
                 {
-                    self.link(scan, Link { column: name, partner, partner_column });
+                    self.link(Link { own: scan, column: name, partner, partner_column });
                 }
             }
         }
     }
 
-    fn link(&mut self, own: usize, link: Link) {
-        if own != link.partner && self.plan.is_named_exactly(self.scans[own].node, self.scans[link.partner].node) {
-            self.scans[own].links.push(link);
+    fn link(&mut self, link: Link) {
+        let Link { own, partner, .. } = link;
+        if own != partner && self.plan.is_named_exactly(self.scans[own].node, self.scans[partner].node) {
+            self.scans[partner].dependents.push(link);
         }
     }
 
@@ -200,7 +205,7 @@ impl Derivation<'_> {
                 (Side::Part(part), (*self.parts.get(part)?)?)
             }
             Operand::Column { alias, name } => {
-                let scan = self.scans.iter().position(|scan| self.plan.text(scan.node, "Alias") == alias)?;
+                let scan = (*self.aliases.get(alias.as_str())?)?;
                 let comparable = *self.scans[scan].table.comparable.get(&name)?;
                 (Side::Column { scan, name }, comparable)
             }
@@ -210,35 +215,35 @@ impl Derivation<'_> {
 
     /// A column that must equal a bound one is bound too, and needs no lookup.
     fn spread_bindings(&mut self) {
-        let new_binding = |scans: &[Scan<'_>], own: usize| {
-            scans[own].links.iter().find_map(|link| {
-                let mut theirs = scans[link.partner].bound.iter().filter(|(_, name)| **name == link.partner_column);
-                let (part, _) = theirs.find(|(part, _)| !scans[own].bound.contains_key(part))?;
-                Some((own, *part, link.column.clone()))
-            })
-        };
-        while let Some((own, part, column)) = (0..self.scans.len()).find_map(|own| new_binding(&self.scans, own)) {
-            self.scans[own].bound.insert(part, column);
+        let mut pending = VecDeque::from_iter(0..self.scans.len());
+        while let Some(partner) = pending.pop_front() {
+            let bound = self.scans[partner].bound.clone();
+            for link in self.scans[partner].dependents.clone() {
+                for (part, _) in bound.iter().filter(|(_, name)| **name == link.partner_column) {
+                    if let Entry::Vacant(binding) = self.scans[link.own].bound.entry(*part) {
+                        binding.insert(link.column.clone());
+                        pending.push_back(link.own);
+                    }
+                }
+            }
         }
     }
 
     /// Gives each scan the shortest way to one that binds a part. Earlier parts are preferred, as they usually select more.
     fn choose_lookups(&mut self) {
-        let mut settled = Vec::new();
+        let mut settled = HashSet::new();
         for part in 0..self.parts.len() {
             let binders = (0..self.scans.len()).filter(|scan| self.scans[*scan].bound.contains_key(&part));
-            let binders = Vec::from_iter(binders.filter(|scan| !settled.contains(scan)));
-            let mut next = settled.len();
-            settled.extend(binders);
-            while let Some(partner) = settled.get(next).copied() {
-                next += 1;
-                let is_readable = self.scans[partner].table.is_readable;
-                for (own, scan) in self.scans.iter_mut().enumerate().filter(|_| is_readable) {
-                    if let Some(link) =
-                        scan.links.iter().find(|link| link.partner == partner && !settled.contains(&own))
-                    {
-                        scan.via = Some(link.clone());
-                        settled.push(own);
+            let mut pending = VecDeque::from_iter(binders.filter(|scan| settled.insert(*scan)));
+            while let Some(partner) = pending.pop_front() {
+                if !self.scans[partner].table.is_readable {
+                    continue;
+                }
+                for link in self.scans[partner].dependents.clone() {
+                    let own = link.own;
+                    if settled.insert(own) {
+                        self.scans[own].via = Some(link);
+                        pending.push_back(own);
                     }
                 }
             }

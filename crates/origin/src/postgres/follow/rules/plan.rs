@@ -1,6 +1,6 @@
 //! [`Plan`]: the nodes of `EXPLAIN (FORMAT JSON)`, and how a row gets from one to another.
 
-use std::iter::successors;
+use std::{collections::HashSet, iter::successors};
 
 use serde_json::Value as Json;
 
@@ -57,12 +57,14 @@ pub(super) type NodeId = usize;
 pub(super) struct Plan<'json> {
     /// Each node with its parent.
     nodes: Vec<(&'json Json, Option<NodeId>)>,
+    /// The numbers of the parameters that stand for the results of subqueries, as in `InitPlan 1 (returns $0,$1)`.
+    subquery_results: HashSet<usize>,
 }
 
 impl<'json> Plan<'json> {
     /// Fails with the description of a node that is not known.
     pub(super) fn new(root: &'json Json) -> Result<Self, String> {
-        let mut plan = Self { nodes: vec![(root, None)] };
+        let mut plan = Self { nodes: vec![(root, None)], subquery_results: HashSet::new() };
         let mut node = 0;
         while let Some((json, _)) = plan.nodes.get(node).copied() {
             let kind = plan.text(node, "Node Type");
@@ -70,6 +72,8 @@ impl<'json> Plan<'json> {
                 return Err(format!("node {kind:?}"));
             }
             plan.nodes.extend(json["Plans"].as_array().into_iter().flatten().map(|child| (child, Some(node))));
+            let words = plan.text(node, "Subplan Name").split([' ', ',', ')']);
+            plan.subquery_results.extend(words.filter_map(|word| word.strip_prefix('$')?.parse::<usize>().ok()));
             node += 1;
         }
         Ok(plan)
@@ -90,10 +94,8 @@ impl<'json> Plan<'json> {
         found.flat_map(|[left, right]| [[left.clone(), right.clone()], [right, left]]).collect()
     }
 
-    /// Returns whether `$number` stands for the result of a subquery, as in `InitPlan 1 (returns $0,$1)`.
-    pub(super) fn is_subquery_result(&self, number: usize) -> bool {
-        let names = (0..self.nodes.len()).map(|node| self.text(node, "Subplan Name"));
-        names.flat_map(|name| name.split([' ', ',', ')'])).any(|word| word == format!("${number}"))
+    pub(super) fn is_subquery_result(&self, parameter: usize) -> bool {
+        self.subquery_results.contains(&parameter)
     }
 
     /// Returns whether a row of the scan `own` reaches the result only through `join`, and only if it has a partner from
@@ -115,9 +117,11 @@ impl<'json> Plan<'json> {
 
     /// Returns whether, in a condition on the scan `own`, the name of the scan `other` can stand for no other branch.
     pub(super) fn is_named_exactly(&self, own: NodeId, other: NodeId) -> bool {
-        let is_mixed =
-            |branch: &NodeId| self.nodes[*branch].1.is_some_and(|it| MIXING.contains(&self.text(it, "Node Type")));
-        self.upwards(other).filter(is_mixed).all(|branch| self.contains(branch, own))
+        self.upwards(other).filter(|node| self.is_mixed(*node)).all(|branch| self.contains(branch, own))
+    }
+
+    fn is_mixed(&self, node: NodeId) -> bool {
+        self.nodes[node].1.is_some_and(|parent| MIXING.contains(&self.text(parent, "Node Type")))
     }
 
     fn contains(&self, ancestor: NodeId, node: NodeId) -> bool {

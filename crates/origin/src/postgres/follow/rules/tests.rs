@@ -1,6 +1,7 @@
 //! Each test shows a plan that narrows, and the smallest change to it after which narrowing would be wrong.
 
 use serde_json::json;
+use tokio::time::Instant;
 
 use super::*;
 
@@ -103,6 +104,14 @@ fn name_of_a_first_branch_does_not_stand_for_the_others() {
 }
 
 #[test]
+fn alias_that_occurs_twice_stands_for_no_scan() {
+    let mut twin = scan("c", "");
+    twin["Alias"] = "b".into();
+    let partners = join("Inner", "", bound_b(), twin);
+    assert_eq!(rule_of_a(&join("Inner", LINKED, scan("a", ""), partners)), "all");
+}
+
+#[test]
 fn lookup_does_not_go_through_a_table_with_hidden_rows() {
     let hidden = |filter| join("Inner", "(a.ref = hidden.id)", scan("a", ""), scan("hidden", filter));
     assert_eq!(rule_of_a(&hidden("(hidden.ref = $1)")), "all");
@@ -123,4 +132,35 @@ fn unknown_node_or_table_is_refused() {
     assert_eq!(rules(&node("Limit", [node("Custom Scan", [])])), Err(r#"node "Custom Scan""#.to_owned()));
     assert!(rules(&scan("z", "")).is_err());
     assert!(rules(&Json::Null).is_err());
+}
+
+/// Returns the plan of a nested loop from `b` into this many partitions, with its tables.
+fn partitioned_plan(partitions: u32) -> (Json, Vec<TableShape>) {
+    let mut tables = vec![table(0, "b")];
+    let mut branches = Vec::new();
+    for number in 1..=partitions {
+        let name = format!("part_{number}");
+        branches.push(scan(&name, &format!("(({name}.id = b.ref) AND ({name}.code = b.code) AND ({name}.ref > $1))")));
+        tables.push(table(number, &name));
+    }
+    let branches = json!({ "Node Type": "Append", "Plans": branches });
+    (join("Inner", "", scan("b", "((b.id = $1) AND (b.code = $2))"), branches), tables)
+}
+
+#[test]
+#[ignore = "needs an idle machine"]
+fn time_grows_linearly_with_the_partitions() {
+    let time_for = |partitions| {
+        let (plan, tables) = partitioned_plan(partitions);
+        let parts = [Some(Comparable::Integer), Some(Comparable::Text)];
+        let start = Instant::now();
+        let rules = derive(&plan, &Vec::from_iter(&tables), &parts, 1).unwrap();
+        let time = start.elapsed();
+        assert_eq!(rules.iter().filter(|rule| rule.lookup.is_some()).count(), partitions as usize);
+        println!("{partitions} partitions: {time:?}");
+        time
+    };
+    let [few, _, many] = [250, 1_000, 4_000].map(time_for);
+    // Linear growth gives a factor of 16, and quadratic growth one of 256.
+    assert!(many < few * 64, "{few:?} and {many:?}");
 }
