@@ -64,7 +64,7 @@ fn take_term(text: &str) -> Option<(Term, &str)> {
 
 fn take_operand(text: &str) -> Option<(Operand, &str)> {
     if let Some(rest) = text.strip_prefix('$') {
-        let (number, rest) = take_name(rest)?;
+        let (number, rest) = split_word(rest);
         return Some((Operand::Parameter(number.parse().ok()?), rest));
     }
     let (alias, rest) = take_name(text)?;
@@ -74,8 +74,10 @@ fn take_operand(text: &str) -> Option<(Operand, &str)> {
 
 fn take_name(text: &str) -> Option<(String, &str)> {
     let Some(quoted) = text.strip_prefix('"') else {
-        let rest = text.trim_start_matches(|char: char| char.is_ascii_alphanumeric() || char == '_');
-        return Some((text[..text.len() - rest.len()].to_owned(), rest));
+        // A name that begins otherwise is quoted, so `1.5` is no column.
+        let is_name = text.starts_with(|char: char| char.is_ascii_lowercase() || char == '_');
+        let (name, rest) = split_word(text);
+        return is_name.then(|| (name.to_owned(), rest));
     };
     let (name, rest) = quoted.split_once('"')?;
     if !rest.starts_with('"') {
@@ -83,6 +85,12 @@ fn take_name(text: &str) -> Option<(String, &str)> {
     }
     // A quote in a name is doubled.
     take_name(rest).map(|(tail, rest)| (format!("{name}\"{tail}"), rest))
+}
+
+/// Splits after the leading letters, digits and underscores.
+pub(super) fn split_word(text: &str) -> (&str, &str) {
+    let end = text.find(|char: char| !char.is_ascii_alphanumeric() && char != '_');
+    text.split_at(end.unwrap_or(text.len()))
 }
 
 #[cfg(test)]
@@ -108,6 +116,12 @@ mod tests {
             ("((p.tags)::text[] = $1)", ""),
             ("(p.id = ANY ($1))", ""),
             ("(p.id = (InitPlan 1).col1)", ""),
+            ("(p.id = (InitPlan expr_1).col1)", ""),
+            ("(ALL ((p.id = $1) AND (p.a = (SubPlan 1).col1)))", ""),
+            ("(p.id = 1.5)", ""),
+            // Further parentheses mark what another node has computed, which may be only one of several branches.
+            ("(p.id = ($1))", ""),
+            ("((p.id = $1))", ""),
             ("(p.a) AND (p.id = $1) AND (p.b)", ""),
         ] {
             let found =

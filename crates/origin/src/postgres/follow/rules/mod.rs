@@ -10,6 +10,7 @@
 
 mod condition;
 mod plan;
+mod subplans;
 #[cfg(test)]
 mod tests;
 

@@ -4,7 +4,10 @@ use std::{collections::HashSet, iter::successors};
 
 use serde_json::Value as Json;
 
-use super::condition::{Term, equalities};
+use super::{
+    condition::{Term, equalities},
+    subplans,
+};
 
 /// The nodes through which a row passes without affecting the fate of unrelated rows.
 const ROW_WISE: [&str; 11] = [
@@ -59,12 +62,15 @@ pub(super) struct Plan<'json> {
     nodes: Vec<(&'json Json, Option<NodeId>)>,
     /// The numbers of the parameters that stand for the results of subqueries, as in `InitPlan 1 (returns $0,$1)`.
     subquery_results: HashSet<usize>,
+    /// The roots of the subplans whose conditions can't be trusted.
+    shared_subplans: HashSet<NodeId>,
 }
 
 impl<'json> Plan<'json> {
     /// Fails with the description of a node that is not known.
     pub(super) fn new(root: &'json Json) -> Result<Self, String> {
-        let mut plan = Self { nodes: vec![(root, None)], subquery_results: HashSet::new() };
+        let mut plan =
+            Self { nodes: vec![(root, None)], subquery_results: HashSet::new(), shared_subplans: HashSet::new() };
         let mut node = 0;
         while let Some((json, _)) = plan.nodes.get(node).copied() {
             let kind = plan.text(node, "Node Type");
@@ -76,11 +82,19 @@ impl<'json> Plan<'json> {
             plan.subquery_results.extend(words.filter_map(|word| word.strip_prefix('$')?.parse::<usize>().ok()));
             node += 1;
         }
+        plan.shared_subplans = subplans::find_shared(&plan);
         Ok(plan)
     }
 
     pub(super) fn nodes_with(&self, field: &str) -> impl Iterator<Item = NodeId> {
         (0..self.nodes.len()).filter(move |node| self.nodes[*node].0.get(field).is_some())
+    }
+
+    /// Returns each field of each node, with its name.
+    pub(super) fn fields(&self) -> impl Iterator<Item = (NodeId, &'json str, &'json Json)> {
+        self.nodes.iter().enumerate().flat_map(|(node, (json, _))| {
+            json.as_object().into_iter().flatten().map(move |(name, value)| (node, name.as_str(), value))
+        })
     }
 
     /// Returns the empty text if the node lacks the field.
@@ -90,6 +104,9 @@ impl<'json> Plan<'json> {
 
     /// Returns the equalities in these conditions of a node, each in both directions.
     pub(super) fn equalities(&self, node: NodeId, conditions: [&str; 3]) -> Vec<[Term; 2]> {
+        if self.upwards(node).any(|it| self.shared_subplans.contains(&it)) {
+            return Vec::new();
+        }
         let found = conditions.into_iter().flat_map(|field| equalities(self.text(node, field)));
         found.flat_map(|[left, right]| [[left.clone(), right.clone()], [right, left]]).collect()
     }
@@ -120,11 +137,17 @@ impl<'json> Plan<'json> {
         self.upwards(other).filter(|node| self.is_mixed(*node)).all(|branch| self.contains(branch, own))
     }
 
+    /// Returns the nearest ancestor of which the planner may have made variants: a branch of an append, or the root of a
+    /// subquery, of which each `min` and `max` can have its own.
+    pub(super) fn branch_above(&self, node: NodeId) -> Option<NodeId> {
+        self.upwards(node).skip(1).find(|it| self.is_mixed(*it) || !self.text(*it, "Subplan Name").is_empty())
+    }
+
     fn is_mixed(&self, node: NodeId) -> bool {
         self.nodes[node].1.is_some_and(|parent| MIXING.contains(&self.text(parent, "Node Type")))
     }
 
-    fn contains(&self, ancestor: NodeId, node: NodeId) -> bool {
+    pub(super) fn contains(&self, ancestor: NodeId, node: NodeId) -> bool {
         self.upwards(node).any(|it| it == ancestor)
     }
 

@@ -103,6 +103,57 @@ fn name_of_a_first_branch_does_not_stand_for_the_others() {
     assert_eq!(rule_of_a(&within_branch), "lookup of ref");
 }
 
+/// Returns a scan of `b` whose output is `call`, with a subplan that scans `a` under `filter`.
+fn caller(call: &str, name: &str, filter: &str) -> Json {
+    let mut subplan = scan("a", filter);
+    subplan["Parent Relationship"] = "SubPlan".into();
+    subplan["Subplan Name"] = name.into();
+    let mut caller = bound_b();
+    caller["Output"] = json!([call]);
+    caller["Plans"] = json!([subplan]);
+    caller
+}
+
+#[test]
+fn subplan_that_branches_share_narrows_nothing() {
+    for (name, call, other_call) in [
+        ("SubPlan 1", "(SubPlan 1)", "(SubPlan 12)"),
+        ("SubPlan 1", "(ANY (b.id = (SubPlan 1).col1))", "EXISTS(SubPlan 2)"),
+        ("SubPlan expr_1", "(SubPlan expr_1)", "(SubPlan expr_2)"),
+    ] {
+        // The first branch of a union can pass a part of the key where the second passes a column.
+        for (filter, narrowed) in [(LINKED, "lookup of ref"), ("(a.ref = $1)", "ref=$1")] {
+            let plan = |second| node("Append", [caller(call, name, filter), scan("c", second)]);
+            assert_eq!(rule_of_a(&plan(other_call)), narrowed, "{call}");
+            assert_eq!(rule_of_a(&plan(call)), "all", "{call}");
+        }
+    }
+}
+
+#[test]
+fn node_above_the_branches_may_repeat_a_subplan_but_not_call_it() {
+    for (field, expected) in [("Output", "lookup of ref"), ("Filter", "all"), ("Unknown Key", "all")] {
+        let branches = node("Append", [caller("(SubPlan 1)", "SubPlan 1", LINKED), scan("c", "")]);
+        let mut plan = node("Result", [branches]);
+        plan[field] = "((SubPlan 1))".into();
+        assert_eq!(rule_of_a(&plan), expected, "{field}");
+    }
+}
+
+#[test]
+fn subplan_in_a_branch_narrows_nothing_if_its_callers_are_unknown() {
+    let unnamed_call = caller("(ANY NULL::boolean)", "SubPlan 1", LINKED);
+    assert_eq!(rule_of_a(&unnamed_call), "lookup of ref");
+    assert_eq!(rule_of_a(&node("Append", [unnamed_call, scan("c", "")])), "all");
+}
+
+#[test]
+fn hashed_subplan_is_the_same_for_all_branches() {
+    let call = "(hashed SubPlan 1)";
+    let plan = node("Append", [caller(call, "SubPlan 1", "(a.ref = $1)"), scan("c", call)]);
+    assert_eq!(rule_of_a(&plan), "ref=$1");
+}
+
 #[test]
 fn alias_that_occurs_twice_stands_for_no_scan() {
     let mut twin = scan("c", "");
