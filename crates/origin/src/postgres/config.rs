@@ -5,7 +5,7 @@ use std::{path::PathBuf, sync::Arc};
 use super::{statement::SqlStatements, url::PostgresUrl};
 use crate::{
     ConfigError, SqlFormat,
-    sql::{KeyPattern, check_other_statements, no_upsert_error},
+    sql::{KeyPattern, check_other_statements, no_upsert_error, with_line_feeds},
 };
 
 /// The default pool size. Databases perform better with few connections, and ten nodes with ten each fit PostgreSQL's
@@ -74,7 +74,7 @@ impl PostgresConfig {
             key: None,
             follows: false,
             sql: SqlStatements {
-                select: select.into(),
+                select: with_line_feeds(&select.into()).into(),
                 select_many: None,
                 upsert: None,
                 delete: None,
@@ -126,7 +126,7 @@ impl PostgresConfig {
     /// form. For example, a `char(n)` column pads `42` with spaces.
     #[must_use]
     pub fn select_many(mut self, statement: impl Into<Box<str>>) -> Self {
-        self.sql.select_many = Some(statement.into());
+        self.sql.select_many = Some(with_line_feeds(&statement.into()).into());
         self
     }
 
@@ -138,7 +138,7 @@ impl PostgresConfig {
     /// writes can be retried, as in the [`PostgresConfig`] example.
     #[must_use]
     pub fn upsert(mut self, statement: impl Into<Box<str>>) -> Self {
-        self.sql.upsert = Some(statement.into());
+        self.sql.upsert = Some(with_line_feeds(&statement.into()).into());
         self
     }
 
@@ -149,7 +149,7 @@ impl PostgresConfig {
     /// row: `UPDATE users SET body = NULL, version = $3 WHERE id = $1 AND version <= $3`.
     #[must_use]
     pub fn delete(mut self, statement: impl Into<Box<str>>) -> Self {
-        self.sql.delete = Some(statement.into());
+        self.sql.delete = Some(with_line_feeds(&statement.into()).into());
         self
     }
 
@@ -164,7 +164,7 @@ impl PostgresConfig {
     /// succeed. A procedure that commits by itself could not be rolled back, so its batches are written with `upsert`.
     #[must_use]
     pub fn upsert_many(mut self, statement: impl Into<Box<str>>) -> Self {
-        self.sql.upsert_many = Some(statement.into());
+        self.sql.upsert_many = Some(with_line_feeds(&statement.into()).into());
         self
     }
 

@@ -3,19 +3,16 @@
 use bytes::Bytes;
 use serde_json::{Deserializer, Value as Json};
 
+pub(super) use crate::sql::unterminated;
+
 /// Wraps a query so that it returns each row as one JSON column.
 pub(super) fn as_json(sql: &str) -> String {
-    // The line break ends a trailing comment.
-    format!("WITH larder_row AS ({}\n) SELECT row_to_json(larder_row.*) FROM larder_row", unterminated(sql))
+    format!("WITH larder_row AS ({}) SELECT row_to_json(larder_row.*) FROM larder_row", unterminated(sql))
 }
 
 /// Wraps a query for keys and values so that the server converts the keys to text.
 pub(super) fn with_key_as_text(sql: &str) -> String {
-    format!("WITH larder_row (key, value) AS ({}\n) SELECT key::text, value FROM larder_row", unterminated(sql))
-}
-
-pub(super) fn unterminated(sql: &str) -> &str {
-    sql.trim_end().trim_end_matches(';')
+    format!("WITH larder_row (key, value) AS ({}) SELECT key::text, value FROM larder_row", unterminated(sql))
 }
 
 /// Describes the first member of a row from `select_many`, which is the key.

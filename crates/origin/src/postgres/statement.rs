@@ -28,7 +28,7 @@ use super::{
 };
 use crate::{
     ConfigError, SqlFormat,
-    sql::{KeyParts, KeyPattern, Reads, WriteShape, has_extra_key_column, is_call, parameters_error},
+    sql::{KeyParts, KeyPattern, Reads, WriteShape, has_extra_key_column, is_call, parameters_error, uses_parameter},
 };
 
 /// The SQL text of the configured statements.
@@ -452,7 +452,7 @@ impl PreparedSelect {
     /// Returns whether row security hides the key's row from updates. A query that locks its rows is subject to the
     /// policies for `UPDATE`, and this lock is the weakest. `sql` is the statement's text.
     pub(super) async fn is_hidden_from_updates(&self, client: &Client, sql: &str, key: &[u8]) -> Result<bool, Error> {
-        let sql = format!("SELECT FROM ({}\n) AS larder_row FOR KEY SHARE NOWAIT", row::unterminated(sql));
+        let sql = format!("SELECT FROM ({}) AS larder_row FOR KEY SHARE NOWAIT", row::unterminated(sql));
         let key = self.key_types[0].bind(key);
         Ok(client.query_typed(&sql, &zip_with_types(&[&*key], self.statement.types())).await?.is_empty())
     }
@@ -573,10 +573,4 @@ impl WriteSignature {
         };
         format!("must take {required}, and may take $3, the version, and nothing else: {sql:?}")
     }
-}
-
-/// Returns true if `sql` contains the placeholder `parameter`, such as `$3`.
-fn uses_parameter(sql: &str, parameter: &str) -> bool {
-    let digit = |next: char| next.is_ascii_digit();
-    sql.match_indices(parameter).any(|(at, _)| !sql[at + parameter.len()..].starts_with(digit))
 }

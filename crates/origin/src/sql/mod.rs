@@ -4,6 +4,7 @@ mod key_pattern;
 mod parameters;
 mod rows;
 mod shape;
+mod text;
 
 use larder_core::{Error, UpdateError};
 
@@ -12,14 +13,16 @@ pub(crate) use self::parameters::{is_cast_to_integer, is_compared_with_expressio
 #[cfg(feature = "postgres")]
 pub(crate) use self::{
     key_pattern::KeyParts,
-    parameters::replace_parameters,
+    parameters::{replace_parameters, uses_parameter},
     shape::{compared_column, inserted_table, is_call},
+    text::unterminated,
 };
 pub(crate) use self::{
     key_pattern::KeyPattern,
     parameters::{counts_rows, focus_on_part},
     rows::{BatchRows, KeyRows, Reads, RowCollector},
     shape::{KeyUse, Unchanged, WriteShape},
+    text::with_line_feeds,
 };
 use crate::{ConfigError, definition::Definition};
 
@@ -92,7 +95,7 @@ pub(crate) fn has_extra_key_column(sql: &str, select: &[&str], select_many: &[&s
 
 /// With several tables, the first column may only share its name with the key's.
 fn reads_one_table(select: &str) -> bool {
-    let select = select.to_ascii_lowercase();
+    let select = text::without_comments(select).to_ascii_lowercase();
     let tables = select.split_whitespace().skip_while(|word| *word != "from").take_while(|word| *word != "where");
     select.matches("select").count() == 1 && !tables.into_iter().any(|word| word == "join" || word.contains(','))
 }
@@ -122,7 +125,11 @@ pub(crate) fn warn_of_unknown_spellings(statement: &str, reason: &str) {
 }
 
 /// Returns the column name in a simple `column = $1` or `$1 = column` comparison, if there is one.
-pub(crate) fn find_key_column(select: &str) -> Option<&str> {
+pub(crate) fn find_key_column(select: &str) -> Option<String> {
+    column_beside_key(&text::without_comments(select)).map(str::to_owned)
+}
+
+fn column_beside_key(select: &str) -> Option<&str> {
     let at = select.find("$1").or_else(|| select.find(['$', '?', ':', '@']))?;
     let (before, rest) = select.split_at(at);
     let after = rest[1..].trim_start_matches(|char: char| char.is_ascii_digit());

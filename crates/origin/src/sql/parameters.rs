@@ -27,6 +27,12 @@ pub(crate) fn focus_on_part(sql: &str, place: usize) -> String {
     replace_parameters(sql, |number| if number == place + 1 { "$1" } else { "NULL" }.to_owned())
 }
 
+/// Returns whether a statement has a parameter such as `$3` outside its comments and quotes.
+#[cfg(feature = "postgres")]
+pub(crate) fn uses_parameter(sql: &str, parameter: &str) -> bool {
+    tokenize(sql).iter().any(|word| word == parameter)
+}
+
 /// Returns whether `$1` is part of a `LIMIT` or an `OFFSET`.
 pub(crate) fn counts_rows(select: &str) -> bool {
     const CLAUSES: [&str; 8] = ["select", "from", "on", "where", "having", "by", "limit", "offset"];

@@ -4,6 +4,8 @@
 
 use larder_core::Change;
 
+use super::text::{PieceKind, first_piece, without_comments};
+
 /// Functions with which a `select` returns a row even if the table has none.
 const AGGREGATES: [&str; 9] = ["count", "sum", "min", "max", "avg", "total", "every", "bool_or", "bool_and"];
 
@@ -103,7 +105,8 @@ pub(crate) fn inserted_table(select: &str, upsert: &str) -> Option<String> {
 #[cfg(feature = "postgres")]
 pub(crate) fn compared_column(sql: &str) -> Option<(String, String)> {
     // The words are in lower case, which a quoted name need not be.
-    let has_quoted_capital = sql.split('"').skip(1).step_by(2).any(|name| name.contains(char::is_uppercase));
+    let has_quoted_capital =
+        without_comments(sql).split('"').skip(1).step_by(2).any(|name| name.contains(char::is_uppercase));
     if has_quoted_capital || KeyUse::of(sql) != (KeyUse::Compared { collation: None }) {
         return None;
     }
@@ -196,7 +199,7 @@ impl KeyUse {
             }
             _ => None,
         });
-        let text = select.to_ascii_lowercase();
+        let text = without_comments(select).to_ascii_lowercase();
         let is_converted = CONVERTING_CASTS.iter().any(|cast| text.contains(cast))
             || words.windows(3).any(|words| matches!(words, ["$1", "as", "int" | "integer" | "real" | "numeric"]));
         let is_folded = words.windows(5).any(|words| {
@@ -225,13 +228,16 @@ pub(super) fn as_strs(words: &[String]) -> Vec<&str> {
 /// the key, the quotes of names, and the tables before columns other than `excluded`. Parameters are spelled as `$1`.
 pub(super) fn tokenize(sql: &str) -> Vec<String> {
     let (mut words, mut rest) = (Vec::<String>::new(), sql.trim_start());
-    while let Some(first) = rest.chars().next() {
-        let through = |end: &str| rest[1..].find(end).map_or(rest.len(), |at| 1 + at + end.len());
+    while let Some(first) = rest.chars().next()
+        && let Some((kind, piece_len)) = first_piece(rest)
+    {
+        let piece = &rest[..piece_len];
         let name_end =
             |from| rest[from..].find(|char| !super::is_identifier_char(char)).map_or(rest.len(), |at| from + at);
         let (len, word) = match first {
-            '-' if rest.starts_with("--") => (through("\n"), None),
-            '/' if rest.starts_with("/*") => (through("*/"), None),
+            _ if kind == PieceKind::Blank => (piece_len, None),
+            '"' | '`' => (piece_len, Some(piece.trim_matches(first).to_lowercase())),
+            _ if kind == PieceKind::Quoted => (piece_len, Some(piece.to_owned())),
             ':' if rest.starts_with("::") => {
                 let cast = rest[..name_end(2)].to_lowercase();
                 let is_left_out = PLAIN_CASTS.contains(&&*cast) || words.last().is_some_and(|last| last == "$1");
@@ -239,11 +245,6 @@ pub(super) fn tokenize(sql: &str) -> Vec<String> {
             }
             ';' => (1, None),
             '=' if rest.starts_with("==") => (2, Some("=".to_owned())),
-            '\'' => (through("'"), Some(rest[..through("'")].to_owned())),
-            '"' | '`' => {
-                let len = through(&rest[..1]);
-                (len, Some(rest[..len].trim_matches(first).to_lowercase()))
-            }
             '$' | '?' | ':' | '@' => {
                 let number = &rest[1..name_end(1)];
                 (name_end(1), Some(format!("${}", if number.is_empty() && first == '?' { "1" } else { number })))

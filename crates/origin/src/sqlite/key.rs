@@ -30,12 +30,12 @@ impl KeyColumn {
     /// conversion to the statement.
     pub(super) fn detect(connection: &mut Connection, select: &str) -> rusqlite::Result<Self> {
         let Some(column) = find_key_column(select) else { return Ok(Self::Text) };
-        let tables = tables_with_column(connection, select, column)?;
+        let tables = tables_with_column(connection, select, &column)?;
         let mut column_type =
             connection.prepare("SELECT type FROM pragma_table_info(?1) WHERE name = ?2 COLLATE NOCASE")?;
         let mut is_blob = !tables.is_empty();
         for table in tables {
-            let declared: Option<String> = column_type.query_row([&*table, column], |row| row.get(0)).optional()?;
+            let declared: Option<String> = column_type.query_row([&table, &column], |row| row.get(0)).optional()?;
             is_blob &= declared.is_some_and(|declared| declared.to_ascii_uppercase().contains("BLOB"));
         }
         Ok(if is_blob { Self::Blob } else { Self::Text })
@@ -85,7 +85,7 @@ impl KeyComparison {
     /// Returns the rule of one statement, or why it is unknown.
     fn of(connection: &mut Connection, statement: &str) -> rusqlite::Result<Result<Self, &'static str>> {
         let (mut affinities, mut collations) = (Vec::new(), Vec::new());
-        if let Some(column) = find_key_column(statement) {
+        if let Some(column) = find_key_column(statement).as_deref() {
             for table in tables_with_column(connection, statement, column)? {
                 let sql = "SELECT type FROM pragma_table_xinfo(?1) WHERE name = ?2 COLLATE NOCASE";
                 let declared: Option<String> =
@@ -220,7 +220,7 @@ mod tests {
             ("SELECT $1", None),
             ("=$1", None),
         ] {
-            assert_eq!(find_key_column(select), expected, "{select}");
+            assert_eq!(find_key_column(select).as_deref(), expected, "{select}");
         }
     }
 }

@@ -27,7 +27,10 @@ use self::{
 };
 use crate::{
     ConfigError, SqlFormat,
-    sql::{BatchRows, KeyPattern, check_other_statements, define_reads, focus_on_part, is_compared_with_expression},
+    sql::{
+        BatchRows, KeyPattern, check_other_statements, define_reads, focus_on_part, is_compared_with_expression,
+        with_line_feeds,
+    },
 };
 
 /// The default batch size. Larger batches barely reduce the per-key cost, and hold more values in memory at once.
@@ -74,7 +77,7 @@ impl SqliteConfig {
         Self {
             url: url.into(),
             key: None,
-            select: select.into(),
+            select: with_line_feeds(&select.into()),
             select_many: None,
             upsert: None,
             delete: None,
@@ -102,7 +105,7 @@ impl SqliteConfig {
     /// `CAST(asked.value AS BLOB)`.
     #[must_use]
     pub fn select_many(mut self, statement: impl Into<String>) -> Self {
-        self.select_many = Some(statement.into());
+        self.select_many = Some(with_line_feeds(&statement.into()));
         self
     }
 
@@ -123,7 +126,7 @@ impl SqliteConfig {
     /// ```
     #[must_use]
     pub fn upsert(mut self, statement: impl Into<String>) -> Self {
-        self.upsert = Some(statement.into());
+        self.upsert = Some(with_line_feeds(&statement.into()));
         self
     }
 
@@ -134,7 +137,7 @@ impl SqliteConfig {
     /// row: `UPDATE users SET body = NULL, version = $3 WHERE id = $1 AND version <= $3`.
     #[must_use]
     pub fn delete(mut self, statement: impl Into<String>) -> Self {
-        self.delete = Some(statement.into());
+        self.delete = Some(with_line_feeds(&statement.into()));
         self
     }
 
@@ -151,7 +154,7 @@ impl SqliteConfig {
     /// writes still succeed.
     #[must_use]
     pub fn upsert_many(mut self, statement: impl Into<String>) -> Self {
-        self.upsert_many = Some(statement.into());
+        self.upsert_many = Some(with_line_feeds(&statement.into()));
         self
     }
 

@@ -139,3 +139,20 @@ async fn objects_belong_to_their_endpoint_and_credentials() {
     let configs = [at(one, "a"), at(one, "a"), at(other, "a"), at(one, "b")];
     assert_only_two_share_values(configs.map(|config| ObjectOrigin::open(config).unwrap()));
 }
+
+#[tokio::test]
+async fn line_ends_change_a_query_only_inside_quotes() {
+    let definition = |select: &str| {
+        let config = PostgresConfig::new("postgres://127.0.0.1/shop", select).select_many(select);
+        PostgresOrigin::new(config).unwrap().definition().unwrap()
+    };
+    let select = "SELECT a -- it's\n/* b\n */ FROM t\nWHERE k = $1; -- c\n";
+    let expected = format!("postgres\0select={select}\0select_many={select}\0format=value\0database=shop");
+    for line_end in ["\n", "\r\n", "\r"] {
+        assert_eq!(definition(&select.replace('\n', line_end)), expected, "{line_end:?}");
+    }
+    for quoted in ["'a\n'", "'a''\n'", "E'a\\'\n'", "$$a\n$$", "$x$ $$\n $x$", "1 AS \"a\n\""] {
+        let select = format!("SELECT {quoted} FROM t WHERE k = $1");
+        assert_ne!(definition(&select), definition(&select.replace('\n', "\r\n")), "{quoted}");
+    }
+}

@@ -1,7 +1,7 @@
 //! Tests behaviour that SQLite and PostgreSQL must share: rows as values, and the classification of failed writes.
 
 use larder_core::{
-    Error, Key, LoadError, Loaded, Loader, Store, UpdateError, Value,
+    Error, Found, Key, LoadError, Loaded, Loader, Store, UpdateError, Value,
     testing::{
         loader::request,
         store::{delete, put},
@@ -200,5 +200,68 @@ async fn assert_only_bad_values_are_condemned(origin: &impl Store, run: impl Fn(
         assert_verdict(1, "top", "held").await;
         run(&format!("ALTER TABLE {undo}"));
         assert_verdict(1, "top", "done").await;
+    }
+}
+
+/// What people type after a statement.
+const ENDINGS: [&str; 5] = [
+    "; -- by $1; it's never $2 or $3",
+    ";\r\n-- one\r\n/* two; */ ;\r\n",
+    " /* $3 */ ; /* a\nb */ -- c\n",
+    " -- no semicolon",
+    " -- an old line end\r;",
+];
+
+const NOTES: &str = "CREATE TABLE notes (day date PRIMARY KEY, body text)";
+const SELECT_NOTE: &str = "SELECT body -- not by $2\rFROM notes WHERE day = $1 AND body <> '; -- '";
+const UPSERT_NOTE: &str = "INSERT INTO notes VALUES ($1, $2)";
+const DELETE_NOTE: &str = "DELETE FROM notes WHERE day = $1";
+const NOTE_FORMATS: [(SqlFormat, &str); 2] = [(SqlFormat::Value, "v"), (SqlFormat::Row, r#"{"body":"v"}"#)];
+
+async fn assert_every_statement_works(origin: &(impl Loader + Store), expected: &str) {
+    let days = ["2025-01-01", "2025-01-02", "2025-01-03"].map(|day| Key::new(day).unwrap());
+    assert!(!origin.fences());
+    origin.update(put(&days[0], "v", 1)).await.unwrap();
+    let written = origin.update_many(vec![put(&days[1], "v", 1), put(&days[2], "v", 1)]).await;
+    assert!(written.iter().all(Result::is_ok), "{written:?}");
+    let mut loaded = origin.load_many(days.iter().map(request).collect()).await.unwrap();
+    loaded.push(origin.load(request(&days[0])).await);
+    for found in loaded.into_iter().map(|loaded| loaded.unwrap().found) {
+        assert!(matches!(&found, Found::Value(value) if **value == *expected.as_bytes()), "{found:?}");
+    }
+    for day in &days {
+        origin.update(delete(day, 2)).await.unwrap();
+    }
+}
+
+#[tokio::test]
+async fn sqlite_statements_may_end_with_comments() {
+    let database = Database::new(NOTES);
+    for (end, (format, expected)) in ENDINGS.into_iter().flat_map(|end| NOTE_FORMATS.map(|format| (end, format))) {
+        let config = SqliteConfig::new(&database.url, format!("{SELECT_NOTE}{end}"))
+            .format(format)
+            .select_many(format!("SELECT day, body FROM json_each($1) JOIN notes ON day = value{end}"))
+            .upsert(format!("{UPSERT_NOTE}{end}"))
+            .upsert_many(format!("INSERT INTO notes SELECT value, $2 ->> key FROM json_each($1){end}"))
+            .delete(format!("{DELETE_NOTE}{end}"));
+        assert_every_statement_works(&SqliteOrigin::open(config).unwrap(), expected).await;
+    }
+}
+
+#[tokio::test]
+#[ignore = "needs postgres"]
+async fn postgres_statements_may_end_with_comments() {
+    let server = PostgresServer::start();
+    server.admin().run(NOTES);
+    for (end, (format, expected)) in ENDINGS.into_iter().flat_map(|end| NOTE_FORMATS.map(|format| (end, format))) {
+        let config = PostgresConfig::new(server.url(), format!("{SELECT_NOTE}{end}"))
+            .format(format)
+            .select_many(format!("SELECT day, body FROM notes WHERE day = ANY($1){end}"))
+            .upsert(format!("{UPSERT_NOTE}{end}"))
+            .upsert_many(format!("INSERT INTO notes SELECT * FROM unnest($1::date[], $2::text[]){end}"))
+            .delete(format!("{DELETE_NOTE}{end}"));
+        let origin = PostgresOrigin::new(config).unwrap();
+        assert_eq!(origin.check().await, Ok(true), "{end:?}");
+        assert_every_statement_works(&origin, expected).await;
     }
 }
