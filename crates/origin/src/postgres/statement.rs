@@ -28,7 +28,10 @@ use super::{
 };
 use crate::{
     ConfigError, SqlFormat,
-    sql::{KeyParts, KeyPattern, Reads, WriteShape, has_extra_key_column, is_call, parameters_error, uses_parameter},
+    sql::{
+        KeyParts, KeyPattern, Reads, WriteShape, check_column_names, has_extra_key_column, is_call, parameters_error,
+        uses_parameter,
+    },
 };
 
 /// The SQL text of the configured statements.
@@ -234,12 +237,13 @@ impl PreparedStatements {
         use_names: bool,
     ) -> Result<Self, PrepareError> {
         let selects = async {
+            let row_key = check_row_columns(client, sql).await?;
             let select =
                 PreparedSelect::new(client, "select", &sql.select, sql.format, pattern.len(), use_names).await?;
             let many = match &sql.select_many {
                 Some(many) => {
                     let prepared = PreparedSelect::new(client, "select_many", many, sql.format, 1, use_names).await?;
-                    Some(PreparedSelect { row_key: find_row_key(client, sql, many).await?, ..prepared })
+                    Some(PreparedSelect { row_key, ..prepared })
                 }
                 None => None,
             };
@@ -385,15 +389,17 @@ fn element_type(sql_type: &Type, is_array: bool) -> Option<&Type> {
     }
 }
 
-/// In the row format, compares the columns of `select_many` with those of `select`.
-async fn find_row_key(client: &Client, sql: &SqlStatements, many: &str) -> Result<Option<RowKey>, PrepareError> {
+/// If rows become JSON, checks the columns of `select`, and compares those of `select_many` with them.
+async fn check_row_columns(client: &Client, sql: &SqlStatements) -> Result<Option<RowKey>, PrepareError> {
     fn names(statement: &Statement) -> Vec<&str> {
         statement.columns().iter().map(Column::name).collect()
     }
-    if sql.format != SqlFormat::Row {
+    if sql.format == SqlFormat::Value {
         return Ok(None);
     }
     let select = prepare(client, "select", &sql.select, &[]).await?;
+    check_column_names(names(&select)).map_err(PrepareError::Invalid)?;
+    let Some(many) = &sql.select_many else { return Ok(None) };
     let many = prepare(client, "select_many", many, &[]).await?;
     let is_extra = has_extra_key_column(&sql.select, &names(&select), &names(&many)).map_err(PrepareError::Invalid)?;
     let is_bytea = many.columns().first().is_some_and(|key| *key.type_() == Type::BYTEA);

@@ -1,5 +1,6 @@
 //! What the SQLite and PostgreSQL origins share.
 
+mod column_names;
 mod key_pattern;
 mod parameters;
 mod rows;
@@ -10,19 +11,20 @@ use larder_core::{Error, UpdateError};
 
 #[cfg(feature = "sqlite")]
 pub(crate) use self::parameters::{is_cast_to_integer, is_compared_with_expression};
+pub(crate) use self::{
+    column_names::check_column_names,
+    key_pattern::KeyPattern,
+    parameters::{counts_rows, focus_on_part},
+    rows::{BatchRows, KeyRows, Reads, RowCollector},
+    shape::{KeyUse, Unchanged, WriteShape},
+    text::with_line_feeds,
+};
 #[cfg(feature = "postgres")]
 pub(crate) use self::{
     key_pattern::KeyParts,
     parameters::{replace_parameters, uses_parameter},
     shape::{compared_column, inserted_table, is_call},
     text::unterminated,
-};
-pub(crate) use self::{
-    key_pattern::KeyPattern,
-    parameters::{counts_rows, focus_on_part},
-    rows::{BatchRows, KeyRows, Reads, RowCollector},
-    shape::{KeyUse, Unchanged, WriteShape},
-    text::with_line_feeds,
 };
 use crate::{ConfigError, definition::Definition};
 
@@ -33,7 +35,7 @@ pub enum SqlFormat {
     /// The row's only column is the value.
     #[default]
     Value,
-    /// The value is a JSON object with a member for each column.
+    /// The value is a JSON object with a member for each column. A query with two columns of one name fails.
     ///
     /// The first column of `select_many` must be the key. It is either the first column of `select` too, or an extra
     /// one before those.

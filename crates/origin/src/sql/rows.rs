@@ -8,7 +8,7 @@ use std::collections::{HashMap, HashSet};
 use bytes::Bytes;
 use larder_core::{Error, Loaded, Value};
 
-use super::SqlFormat;
+use super::{SqlFormat, column_names::check_member_names};
 use crate::too_large;
 
 /// What a statement has found for one key.
@@ -88,6 +88,9 @@ impl KeyRows {
             (None, None) => return Ok(Loaded::nothing()),
             (None, Some(bytes)) if bytes.len() > len_max => return Err(too_large(len_max)),
             (None, Some(bytes)) if self.is_json || reads.format != SqlFormat::Value => {
+                if reads.format != SqlFormat::Value {
+                    check_member_names(reads.database, &bytes)?;
+                }
                 return Ok(Loaded::value(Value::new(bytes).with_content_type("application/json")));
             }
             (None, Some(bytes)) => return Ok(Loaded::value(bytes)),

@@ -7,7 +7,7 @@ use rusqlite::{Connection, Statement, types::ValueRef};
 use super::read_pool::error_message;
 use crate::{
     ConfigError, SqlFormat, SqliteConfig,
-    sql::{has_extra_key_column, parameters_error},
+    sql::{check_column_names, has_extra_key_column, parameters_error},
 };
 
 /// Checks `select` and `select_many`. Returns whether the latter has a key column that is no part of the value.
@@ -15,6 +15,7 @@ pub(super) fn check_reads(connection: &Connection, config: &SqliteConfig, parts:
     let is_row = config.format != SqlFormat::Value;
     let check = |setting, sql, columns| check_read(connection, setting, sql, parts, (!is_row).then_some(columns));
     let select = check("select", &config.select, &["the value"][..])?;
+    check_column_names(select.column_names())?;
     let Some(many) = &config.select_many else { return Ok(false) };
     let many = check("select_many", many, &["the key", "the value"][..])?;
     let [select, many] = [&select, &many].map(|statement| Vec::from_iter(statement.column_names()));

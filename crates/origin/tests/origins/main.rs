@@ -7,6 +7,7 @@ mod behind_contract;
 mod client_contract;
 mod definitions;
 mod directory;
+mod equal_columns;
 mod files;
 mod flush;
 mod http;
