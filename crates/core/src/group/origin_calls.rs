@@ -106,10 +106,10 @@ impl OriginCalls {
         self.get().is_some_and(|origin| !matches!(origin.loader().key_spelling(key), KeySpelling::Canonical))
     }
 
-    /// Returns the spelling of `key`, and asks the origin if it is unknown.
+    /// Returns the spelling of `key`, and lets the origin confirm it unless the key is canonical.
     pub(super) async fn learn_spelling(&self, key: &Key) -> KeySpelling {
         match (self.spelling(key), self.get()) {
-            (KeySpelling::Unknown(_), Some(origin)) => {
+            (KeySpelling::Unknown(_) | KeySpelling::Alias { .. }, Some(origin)) => {
                 origin.loader().learn_key_spellings().await;
                 self.spelling(key)
             }

@@ -177,7 +177,8 @@ pub trait Loader: Send + Sync + 'static {
         KeySpelling::Canonical
     }
 
-    /// Asks the origin how it compares keys, after a spelling was unknown. It gives up soon if the origin is down.
+    /// Asks the origin how it compares keys, unless it has lately. Every request for a key that may be an alias calls
+    /// this, because the answer can change. It gives up soon if the origin is down.
     #[doc(hidden)]
     fn learn_key_spellings(&self) -> BoxFuture<'_, ()> {
         Box::pin(ready(()))

@@ -110,6 +110,8 @@ impl KeyType {
     pub(super) fn bind(self, key: &[u8]) -> Box<dyn ToSql + Send + Sync + '_> {
         match self.binary_encoding() {
             Some(column_type) => Box::new(BindParameter { column_type, bytes: key }),
+            // A statement may see the zeros after the point.
+            None if self == Self::Numeric => Box::new(TextParameter(key.to_vec())),
             None => Box::new(TextParameter(self.parse(key).unwrap_or_default().into_owned())),
         }
     }

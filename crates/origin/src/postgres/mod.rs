@@ -269,6 +269,11 @@ impl Loader for PostgresOrigin {
     }
 
     fn key_spelling(&self, key: &Key) -> KeySpelling {
+        // A change of a followed row invalidates all spellings of its key. Without writes, they need not share an entry,
+        // and a migration that tells them apart then shows as soon as any other change.
+        if self.follower.is_some() && !self.takes_writes() {
+            return KeySpelling::Canonical;
+        }
         let Some(types) = self.pool.key_types() else { return KeyType::guess_spelling(&self.pattern, key) };
         let has_other_case = |char: char| !char.is_ascii() && (char.is_lowercase() || char.is_uppercase());
         let canonical = self.pattern.respell(key, |place, part| {
@@ -331,10 +336,12 @@ fn is_unknown_label(error: &tokio_postgres::Error) -> bool {
 }
 
 /// Prepares the statements again if a key doesn't fit its column. This is the only way to notice that an `int` was
-/// widened to `bigint`.
+/// widened to `bigint`. Likewise, nothing would fail if a `char(n)` had become text, but the statement would still drop
+/// the spaces at the end of a key.
 async fn refresh_types_for_keys(connection: &mut PooledConnection, keys: &[&Key]) -> Result<(), Error> {
     let mut parts = keys.iter().filter_map(|key| connection.pattern().split(key.as_bytes()));
-    if !parts.all(|parts| connection.prepared().select.can_take(&parts)) {
+    let select = &connection.prepared().select;
+    if parts.any(|parts| !select.can_take(&parts) || select.drops_spaces_of(&parts)) {
         // If this fails, the keys that don't fit are still treated as not found.
         let _reprepared = connection.reprepare(None).await;
     }
@@ -410,7 +417,10 @@ async fn select_batch(
     keys: &[&Key],
 ) -> QueryResult<Vec<Option<KeyRows>>> {
     let key_type = select_many.key_types[0];
-    let parsed: Vec<_> = keys.iter().map(|key| key_type.parse(key.as_bytes())).collect();
+    let is_folded = connection.prepared().spelled_as[0] == key_type;
+    // A batch has the parsed keys, which may not stand for their other spellings.
+    let parse = |key| key_type.parse(key).filter(|parsed| is_folded || **parsed == *key);
+    let parsed: Vec<_> = keys.iter().map(|key| parse(key.as_bytes())).collect();
     let mut found = BatchRows::new(parsed.iter().flatten().map(|key| &**key));
     let (requested, mut is_json) = (found.keys(), false);
     if !requested.is_empty() {

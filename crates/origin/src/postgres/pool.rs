@@ -24,18 +24,14 @@ use super::{
     sqlstate,
     statement::{PrepareError, PreparedStatements, SqlStatements, is_read_only},
 };
-use crate::{ConfigError, root_cause, sql::KeyPattern};
+use crate::{
+    ConfigError, root_cause,
+    sql::{KeyPattern, LEARN_PAUSE_FACTOR, LEARN_TIME_MAX, SPELLINGS_AGE_MAX},
+};
 
 /// A connection idle for longer than this is pinged before use, because a write sent on a dead connection has an
 /// unknown outcome.
 const PING_AFTER_IDLE: Duration = Duration::from_millis(500);
-
-/// How long a request waits for the first connection, only to learn the type of the keys.
-const LEARN_TIME_MAX: Duration = Duration::from_secs(2);
-
-/// After such a wait has failed, requests skip it for this many times as long, so that a server that does not answer
-/// barely slows write-behind. One that refuses connections is soon asked again.
-const LEARN_PAUSE_FACTOR: u32 = 10;
 
 /// One origin's access to the connections of its database, which are opened on demand.
 #[derive(Clone)]
@@ -49,7 +45,7 @@ pub(super) struct PostgresPoolState {
     pattern: Arc<KeyPattern>,
     /// The types that decide the spellings of keys, as of the latest prepared statements.
     key_types: Mutex<Option<Arc<[KeyType]>>>,
-    /// Held while a request connects to learn those types. It has the earliest time of the next attempt.
+    /// Held while a request asks the server for those types. It has the earliest time of the next attempt.
     learning: tokio::sync::Mutex<Option<Instant>>,
 }
 
@@ -102,18 +98,28 @@ impl PostgresPool {
         &self.0.pattern
     }
 
-    /// Connects if the [types of the keys](Self::key_types) are unknown.
+    /// Learns the [types of the keys](Self::key_types), unless it has lately. If that fails, the former ones stay.
     pub(super) async fn learn_key_type(&self) {
         let mut next_attempt = self.0.learning.lock().await;
         let started = Instant::now();
-        if self.key_types().is_some() || next_attempt.is_some_and(|next| started < next) {
+        if next_attempt.is_some_and(|next| started < next) {
             return;
         }
-        match timeout(LEARN_TIME_MAX, self.acquire(Purpose::Load)).await {
-            Ok(Ok(connection)) => connection.release(),
+        let were_known = self.key_types().is_some();
+        let learn = async {
             // The load or the flush that follows reports the error.
-            Ok(Err(_)) | Err(_) => *next_attempt = Some(Instant::now() + started.elapsed() * LEARN_PAUSE_FACTOR),
-        }
+            let Ok(mut connection) = self.acquire(Purpose::Load).await else { return false };
+            // A migration may have changed the types without making any prepared statement fail.
+            let has_learned = !were_known || connection.reprepare(None).await;
+            connection.release();
+            has_learned
+        };
+        let pause = match timeout(LEARN_TIME_MAX, learn).await {
+            Ok(true) => SPELLINGS_AGE_MAX,
+            _ if were_known => SPELLINGS_AGE_MAX.max(started.elapsed() * LEARN_PAUSE_FACTOR),
+            _ => started.elapsed() * LEARN_PAUSE_FACTOR,
+        };
+        *next_attempt = Some(Instant::now() + pause);
     }
 
     /// Waits for a connection and returns it for exclusive use.

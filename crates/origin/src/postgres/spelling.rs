@@ -7,9 +7,9 @@ use super::{
     key_type::KeyType,
     pool::PooledConnection,
     pooler::query_text,
-    statement::{PreparedWrite, SqlStatements},
+    statement::{PreparedWrite, SqlStatements, unspecified_type},
 };
-use crate::sql::{KeyPattern, KeyUse, compared_column, counts_rows, find_key_column, focus_on_part};
+use crate::sql::{ComparedKey, KeyPattern, KeyUse, compared_column, counts_rows, find_key_column, focus_on_part};
 
 /// In a Turkish database, `I` and `i` are different letters.
 const FOLDS_AS_ASCII: &str = "lower('I') = 'i' AND upper('i') = 'I'";
@@ -31,7 +31,8 @@ pub(super) fn compared_parts(select: &str, pattern: &KeyPattern) -> Vec<(usize, 
 /// Returns the type that decides the spellings of keys. Writes get the canonical spelling, so they must take it as that
 /// type too. Only a put of a `citext` keeps its spelling.
 ///
-/// A `citext` or `char(n)` reaches a statement as it is spelled, so a second use of it could tell spellings apart.
+/// A `citext`, a `char(n)` and a `numeric` keep their spelling in the server, where anything but a comparison in that
+/// type could tell two spellings apart. For the other types, all spellings of a key are one value.
 /// Text whose case makes no difference to any statement is spelled as a `citext` is.
 pub(super) async fn spelled_as(
     client: &Client,
@@ -43,17 +44,34 @@ pub(super) async fn spelled_as(
     if key_type == KeyType::Column(ColumnType::Text) && ignores_case(client, sql).await? {
         return Ok(KeyType::Citext);
     }
-    let is_once = |sql: &str| matches!(KeyUse::of(sql), KeyUse::Compared { .. } | KeyUse::Once);
-    let is_used_once = is_once(&sql.select) && sql.delete.as_deref().is_none_or(is_once);
     let mut writes = upsert.filter(|_| key_type != KeyType::Citext).into_iter().chain(delete);
     let has_other_type = writes.any(|write| write.key_type != key_type);
     let holds = match key_type {
         _ if has_other_type && key_type.has_spellings() => false,
-        KeyType::Citext => is_used_once && is_true(client, FOLDS_AS_ASCII).await?,
-        KeyType::Padded => is_used_once,
+        KeyType::Citext => is_compared_as(client, sql, key_type).await? && is_true(client, FOLDS_AS_ASCII).await?,
+        KeyType::Padded => is_compared_as(client, sql, key_type).await?,
+        // A comparison never converts a number to text.
+        KeyType::Numeric => sql.delete.iter().chain([&sql.select]).all(|sql| ComparedKey::of(sql).is_some()),
         _ => true,
     };
     Ok(if holds { key_type } else { KeyType::Column(ColumnType::Text) })
+}
+
+/// Returns whether `select` and `delete` use the key only in one comparison, which the server makes in `key_type`.
+///
+/// The type of `$1` does not show that. In `login = $1::citext`, the server converts the key back to text if `login`
+/// is text.
+async fn is_compared_as(client: &Client, sql: &SqlStatements, key_type: KeyType) -> Result<bool, Error> {
+    for statement in sql.delete.iter().chain([&sql.select]) {
+        let Some(ComparedKey { uses: 1, uncast }) = ComparedKey::of(statement) else { return Ok(false) };
+        let Some(uncast) = uncast else { continue };
+        // A delete may skip `$2`, which needs a type all the same.
+        let prepared = client.prepare_typed(&uncast, &[unspecified_type(), Type::TEXT]).await?;
+        if prepared.params().first().and_then(KeyType::from_type) != Some(key_type) {
+            return Ok(false);
+        }
+    }
+    Ok(true)
 }
 
 /// Returns whether `select` and `delete` do the same for all keys that differ only in the case of ASCII letters.
@@ -69,9 +87,14 @@ async fn ignores_case(client: &Client, sql: &SqlStatements) -> Result<bool, Erro
     };
     let rows = client.query_typed(COLUMN_COLLATION, &[(table, Type::TEXT), (column, Type::TEXT)]).await?;
     let Some(row) = rows.first() else { return Ok(false) };
-    let letters = String::from_iter('a'..='z');
     let collation: &str = row.try_get(0)?;
-    is_true(client, &format!("'{letters}' = '{}' COLLATE {collation}", letters.to_ascii_uppercase())).await
+    let mixed_case = letter_pairs();
+    is_true(client, &format!("'{}' = '{mixed_case}' COLLATE {collation}", mixed_case.to_ascii_lowercase())).await
+}
+
+/// Returns each pair of letters, with a capital as its second. Danish takes `aa` for one letter, but not `aA`.
+fn letter_pairs() -> String {
+    ('a'..='z').flat_map(|first| ('A'..='Z').flat_map(move |second| [first, second, ' '])).collect()
 }
 
 async fn is_true(client: &Client, condition: &str) -> Result<bool, Error> {

@@ -202,7 +202,7 @@ pub(super) fn is_statement_name_error(error: &Error) -> bool {
 }
 
 /// Returns the placeholder that makes the server infer a parameter's type.
-fn unspecified_type() -> Type {
+pub(super) fn unspecified_type() -> Type {
     Type::new(String::new(), 0, Kind::Simple, String::new())
 }
 
@@ -446,6 +446,10 @@ impl PreparedSelect {
     /// Returns whether each part of a key is valid for its parameter.
     pub(super) fn can_take(&self, parts: &KeyParts<'_>) -> bool {
         self.key_types.iter().zip(parts).all(|(key_type, part)| key_type.can_hold(part))
+    }
+
+    pub(super) fn drops_spaces_of(&self, parts: &KeyParts<'_>) -> bool {
+        self.key_types.iter().zip(parts).any(|(key_type, part)| *key_type == KeyType::Padded && part.ends_with(b" "))
     }
 
     /// Runs the statement for one key.

@@ -1,11 +1,15 @@
 //! What the SQLite and PostgreSQL origins share.
 
 mod column_names;
+#[cfg(feature = "postgres")]
+mod comparisons;
 mod key_pattern;
 mod parameters;
 mod rows;
 mod shape;
 mod text;
+
+use std::time::Duration;
 
 use larder_core::{Error, UpdateError};
 
@@ -21,12 +25,24 @@ pub(crate) use self::{
 };
 #[cfg(feature = "postgres")]
 pub(crate) use self::{
+    comparisons::ComparedKey,
     key_pattern::KeyParts,
     parameters::{replace_parameters, uses_parameter},
     shape::{compared_column, inserted_table, is_call},
     text::unterminated,
 };
 use crate::{ConfigError, definition::Definition};
+
+/// How long an origin relies on what it has learned about the spellings of its keys. After a migration, an alias may
+/// get the row of another key for this long. Only the requests for aliases make the origin ask again.
+pub(crate) const SPELLINGS_AGE_MAX: Duration = Duration::from_secs(1);
+
+/// How long a request waits for a database, only to learn how that compares keys.
+pub(crate) const LEARN_TIME_MAX: Duration = Duration::from_secs(2);
+
+/// After such a wait has failed, requests skip it for this many times as long, so that a database that does not answer
+/// barely slows them. One that refuses connections is soon asked again.
+pub(crate) const LEARN_PAUSE_FACTOR: u32 = 10;
 
 /// How an SQL origin turns the row that `select` returns into a value.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]

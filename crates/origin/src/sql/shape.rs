@@ -189,7 +189,8 @@ impl KeyUse {
         let is_once = words.iter().filter(|word| **word == "$1").count() == 1;
         let is_word = |word: &str| word.chars().all(super::is_identifier_char);
         // A name that the statement gives to an expression may hide a column of another type.
-        let is_column = |word: &str| is_word(word) && !words.windows(2).any(|pair| pair == ["as", word]);
+        let is_column =
+            |word: &str| is_word(word) && !words.windows(2).any(|pair| pair == ["as", word] || pair == [")", word]);
         let comparison = (0..words.len()).find_map(|at| match &words[at..] {
             ["where" | "and" | "or" | "on" | "(", column, "=", "$1", rest @ ..]
             | ["where" | "and" | "or" | "on" | "(", "$1", "=", column, rest @ ..]

@@ -3,6 +3,7 @@
 
 use std::sync::Arc;
 
+use larder_core::{Key, internal::KeySpelling};
 use parking_lot::Mutex;
 use rusqlite::{
     Connection, OptionalExtension,
@@ -10,7 +11,7 @@ use rusqlite::{
     types::ValueRef,
 };
 
-use crate::sql::{KeyUse, find_key_column, warn_of_unknown_spellings};
+use crate::sql::{KeyPattern, KeyUse, find_key_column};
 
 /// Below this, every whole number is exact as a float, and so has only one canonical spelling.
 const EXACT_FLOAT_MAX: f64 = 1e15;
@@ -69,7 +70,7 @@ enum KeyCollation {
 
 impl KeyComparison {
     /// Detects how `select` compares the key. If it may match several spellings by an unknown rule, or by another than
-    /// `delete`, which would get the canonical one, this logs a warning and takes keys as they are.
+    /// `delete`, which would get the canonical one, this takes keys as they are.
     pub(super) fn detect(connection: &mut Connection, select: &str, delete: Option<&str>) -> rusqlite::Result<Self> {
         let reason = match (Self::of(connection, select)?, delete) {
             (Ok(rule), Some(delete)) if rule != Self::default() && Self::of(connection, delete)? != Ok(rule) => {
@@ -78,7 +79,6 @@ impl KeyComparison {
             (Ok(rule), _) => return Ok(rule),
             (Err(reason), _) => reason,
         };
-        warn_of_unknown_spellings(select, reason);
         Ok(Self { unknown_rule: Some(reason), ..Self::default() })
     }
 
@@ -95,6 +95,8 @@ impl KeyComparison {
                 // This fails for a view, whose tables are listed too.
                 if let Ok((_, Some(name), ..)) = connection.column_metadata(None, &*table, column) {
                     collations.push(KeyCollation::named(&name.to_string_lossy()));
+                } else if is_computed(connection, &table, column) {
+                    collations.push(KeyCollation::Binary);
                 }
             }
         }
@@ -130,6 +132,15 @@ impl KeyComparison {
         canonical.map(String::into_bytes)
     }
 
+    /// Returns what can be said about a key under any comparison.
+    pub(super) fn guess_spelling(pattern: &KeyPattern, key: &Key) -> KeySpelling {
+        let rules = [(true, KeyCollation::Binary), (false, KeyCollation::NoCase), (false, KeyCollation::Rtrim)];
+        let rules = rules.map(|(is_numeric, collation)| Self { is_numeric, collation, unknown_rule: None });
+        let respell = |rule: Self| pattern.respell(key, |_, part| rule.canonical(part));
+        let candidates = Vec::from_iter(rules.into_iter().filter_map(respell));
+        if candidates.is_empty() { KeySpelling::Canonical } else { KeySpelling::Unknown(candidates) }
+    }
+
     /// Returns whether a new row keeps the writer's spelling of its key.
     pub(super) fn is_stored_as_spelled(self, key: &[u8]) -> bool {
         self.collation != KeyCollation::Binary && self.as_number(key).is_none()
@@ -148,6 +159,14 @@ impl KeyCollation {
             _ => Self::Binary,
         }
     }
+}
+
+/// Returns whether the column of a view may be an expression, which need not have the collation of its table's column.
+/// Only the columns of tables have a declared type.
+fn is_computed(connection: &Connection, view: &str, column: &str) -> bool {
+    let [view, column] = [view, column].map(|name| name.replace('`', "``"));
+    let statement = connection.prepare(&format!("SELECT `{column}` FROM `{view}`"));
+    !statement.is_ok_and(|statement| statement.columns().any(|column| column.decl_type().is_some()))
 }
 
 /// Applies the rules in section 3.1 of "Datatypes In SQLite". A strict table's `ANY` has no affinity.

@@ -17,19 +17,19 @@ use larder_core::{
     internal::{KeySpelling, KeyTags},
 };
 use rusqlite::Connection;
+use tokio::time::{Instant, timeout};
 
 use self::{
     read_pool::{QueryError, SqliteReadPool, error_message},
     row::{column_bytes, read_value},
     select::SelectStatement,
-    statement::check_reads,
     store::SqliteWriteContext,
 };
 use crate::{
     ConfigError, SqlFormat,
     sql::{
-        BatchRows, KeyPattern, check_other_statements, define_reads, focus_on_part, is_compared_with_expression,
-        with_line_feeds,
+        BatchRows, KeyPattern, LEARN_PAUSE_FACTOR, LEARN_TIME_MAX, SPELLINGS_AGE_MAX, check_other_statements,
+        define_reads, focus_on_part, is_compared_with_expression, with_line_feeds,
     },
 };
 
@@ -208,6 +208,10 @@ impl SqliteConfig {
         Ok(pattern)
     }
 
+    fn open_error(&self, purpose: &str, error: &rusqlite::Error) -> ConfigError {
+        ConfigError::new("url", format!("{} can't be opened for {purpose}: {}", self.database(), error_message(error)))
+    }
+
     /// Returns the path or URI to pass to SQLite.
     fn database(&self) -> &str {
         let url = self.url.as_str();
@@ -265,7 +269,8 @@ impl SqliteConfig {
 pub struct SqliteOrigin {
     connections: SqliteReadPool,
     select: Arc<SelectStatement>,
-    select_many: Option<Box<str>>,
+    /// Held while a request inspects `select` again. It has the earliest time of the next inspection.
+    next_inspection: tokio::sync::Mutex<Instant>,
     batch_len_max: usize,
     writes: Option<SqliteWriteContext>,
     reads_back: bool,
@@ -281,16 +286,10 @@ impl SqliteOrigin {
     /// Fails if `url`, `key`, `select`, `select_many`, `upsert`, `delete`, `upsert_many` or `batch_len_max` is invalid.
     pub fn open(config: SqliteConfig) -> Result<Self, ConfigError> {
         let pattern = config.parse_key()?;
-        let open_error = |error: rusqlite::Error| {
-            let message = error_message(&error);
-            ConfigError::new("url", format!("{} can't be opened for reading: {message}", config.database()))
-        };
+        let open_error = |error| config.open_error("reading", &error);
         let connections = SqliteReadPool::open(config.database()).map_err(open_error)?;
-        let select = connections.database.run_blocking(|connection| {
-            let has_extra_key_column = check_reads(connection, &config, pattern.len())?;
-            SelectStatement::new(connection, &config, pattern, has_extra_key_column).map_err(open_error)
-        });
-        let select = Arc::new(select.map_err(open_error)??);
+        let select = Arc::new(SelectStatement::new(config.clone(), pattern));
+        connections.database.run_blocking(|connection| select.inspect(connection)).map_err(open_error)??;
         let writes = SqliteWriteContext::open(&config, &select)?;
         let definition = define_reads("sqlite", &config.select, config.select_many.as_deref(), config.format);
         Ok(Self {
@@ -300,7 +299,7 @@ impl SqliteOrigin {
             path: config.database().split('?').next().unwrap_or_default().into(),
             writes,
             select,
-            select_many: config.select_many.map(Into::into),
+            next_inspection: Instant::now().into(),
             batch_len_max: config.batch_len_max,
         })
     }
@@ -314,7 +313,7 @@ impl SqliteOrigin {
 
 impl std::fmt::Debug for SqliteOrigin {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("SqliteOrigin").field("select", &self.select.sql).finish_non_exhaustive()
+        f.debug_struct("SqliteOrigin").field("select", &self.select.config.select).finish_non_exhaustive()
     }
 }
 
@@ -323,9 +322,9 @@ impl Loader for SqliteOrigin {
         let LoadRequest { key, value_len_max, .. } = request;
         let select = Arc::clone(&self.select);
         Box::pin(async move {
-            let work = move |connection: &Connection| select.run(connection, &key, value_len_max);
+            let work = move |connection: &mut Connection| select.run(connection, &key, value_len_max);
             let rows = self.connections.run(value_len_max, work).await?;
-            Ok(rows.into_loaded(self.select.reads(None), value_len_max)?)
+            Ok(rows.into_loaded(self.select.reads(), value_len_max)?)
         })
     }
 
@@ -346,6 +345,22 @@ impl Loader for SqliteOrigin {
         self.select.spelling(key)
     }
 
+    fn learn_key_spellings(&self) -> BoxFuture<'_, ()> {
+        Box::pin(async {
+            let mut next_inspection = self.next_inspection.lock().await;
+            let started = Instant::now();
+            if started < *next_inspection {
+                return;
+            }
+            let select = Arc::clone(&self.select);
+            // If this fails, the former rule stays, and loads report the error.
+            let inspect = self.connections.run(0, move |connection| Ok(select.inspect(connection)));
+            let is_in_time = timeout(LEARN_TIME_MAX, inspect).await.is_ok();
+            let pause = if is_in_time { SPELLINGS_AGE_MAX } else { LEARN_TIME_MAX * LEARN_PAUSE_FACTOR };
+            *next_inspection = Instant::now() + pause;
+        })
+    }
+
     fn unknown_spellings(&self) -> Option<&'static str> {
         self.select.unknown_spellings()
     }
@@ -356,7 +371,7 @@ impl Loader for SqliteOrigin {
     }
 
     fn batch_len_max(&self) -> usize {
-        if self.select_many.is_some() { self.batch_len_max } else { 1 }
+        if self.select.config.select_many.is_some() { self.batch_len_max } else { 1 }
     }
 
     fn load_many(
@@ -364,11 +379,10 @@ impl Loader for SqliteOrigin {
         requests: Vec<LoadRequest>,
     ) -> BoxFuture<'_, Result<Vec<Result<Loaded, LoadError>>, LoadError>> {
         let select = Arc::clone(&self.select);
-        let select_many = self.select_many.clone();
         Box::pin(async move {
             let value_len_max = requests.iter().map(|request| request.value_len_max).max().unwrap_or(0);
-            let work = move |connection: &Connection| {
-                let found = match &select_many {
+            let work = move |connection: &mut Connection| {
+                let found = match &select.config.select_many {
                     Some(select_many) => select_batch(connection, &select, select_many, &requests)?,
                     None => BatchRows::new([]),
                 };
@@ -377,7 +391,7 @@ impl Loader for SqliteOrigin {
                         Some(rows) => rows,
                         None => select.run(connection, &request.key, request.value_len_max)?,
                     };
-                    Ok(rows.into_loaded(select.reads(select_many.as_deref()), request.value_len_max))
+                    Ok(rows.into_loaded(select.reads(), request.value_len_max))
                 };
                 // An error of SQLite fails the whole batch, and any other error only its key.
                 requests.iter().map(resolve).collect::<Result<Vec<Result<Loaded, Error>>, QueryError>>()
@@ -402,11 +416,12 @@ fn select_batch<'requests>(
         return Ok(found);
     }
     let keys: serde_json::Value = requested.into_iter().collect();
+    let first_column = select.inspection()?.has_extra_key_column.into();
     let mut statement = connection.prepare_cached(select_many)?;
     let mut rows = statement.query([keys.to_string()])?;
     while let Some(row) = rows.next().map_err(|error| QueryError::while_running(connection, select_many, error))? {
         if let Some(key) = column_bytes(connection, row.get_ref(0)?)? {
-            found.add(&key, read_value(connection, select.format, row, select.has_extra_key_column.into())?);
+            found.add(&key, read_value(connection, select.config.format, row, first_column)?);
         }
     }
     Ok(found)

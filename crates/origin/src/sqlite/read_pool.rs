@@ -59,7 +59,7 @@ impl SqliteReadPool {
     pub(super) async fn run<T: Send + 'static>(
         &self,
         value_len_max: usize,
-        work: impl FnOnce(&Connection) -> Result<T, QueryError> + Send + 'static,
+        work: impl FnOnce(&mut Connection) -> Result<T, QueryError> + Send + 'static,
     ) -> Result<T, Error> {
         let cancelled = Arc::new(AtomicBool::new(false));
         let _guard = InterruptGuard(Arc::clone(&cancelled));

@@ -3,26 +3,46 @@
 use std::sync::Arc;
 
 use larder_core::{Key, internal::KeySpelling};
-use rusqlite::{Connection, types::ValueRef};
+use parking_lot::Mutex;
+use rusqlite::{Connection, ffi, types::ValueRef};
 
 use super::{
     key::{KeyColumn, KeyComparison},
     read_pool::QueryError,
     row::read_value,
-    statement::parameter_number,
+    statement::{check_reads, parameter_number},
 };
 use crate::{
-    SqlFormat, SqliteConfig,
-    sql::{KeyPattern, KeyRows, Reads, RowCollector, counts_rows, focus_on_part, is_cast_to_integer},
+    ConfigError, SqliteConfig,
+    sql::{
+        KeyPattern, KeyRows, Reads, RowCollector, counts_rows, focus_on_part, is_cast_to_integer,
+        warn_of_unknown_spellings,
+    },
 };
 
 pub(super) struct SelectStatement {
-    pub(super) sql: Box<str>,
+    pub(super) config: SqliteConfig,
     pub(super) pattern: Arc<KeyPattern>,
-    pub(super) format: SqlFormat,
+    /// `None` until the statement has fit the schema.
+    inspection: Mutex<Option<Arc<Inspection>>>,
+}
+
+/// What depends on the schema.
+pub(super) struct Inspection {
     /// Whether the value in a row of `select_many` starts at the second column.
     pub(super) has_extra_key_column: bool,
     parts: Vec<PartUse>,
+}
+
+impl Inspection {
+    /// Returns the column of a key that has no parts.
+    pub(super) fn key_column(&self) -> KeyColumn {
+        self.parts[0].column
+    }
+
+    fn unknown_spellings(&self) -> Option<&'static str> {
+        self.parts.iter().find_map(|part| part.comparison.unknown_rule)
+    }
 }
 
 /// What the statement does with a part of the key.
@@ -55,12 +75,17 @@ impl PartUse {
 }
 
 impl SelectStatement {
-    pub(super) fn new(
-        connection: &mut Connection,
-        config: &SqliteConfig,
-        pattern: Arc<KeyPattern>,
-        has_extra_key_column: bool,
-    ) -> rusqlite::Result<Self> {
+    pub(super) fn new(config: SqliteConfig, pattern: Arc<KeyPattern>) -> Self {
+        Self { config, pattern, inspection: Mutex::default() }
+    }
+
+    /// Checks the statements that read against the present schema, and learns how they compare the key.
+    pub(super) fn inspect(&self, connection: &mut Connection) -> Result<(), ConfigError> {
+        let Self { config, pattern, .. } = self;
+        let failed = |error| config.open_error("reading", &error);
+        // Only running a statement makes SQLite notice that another connection has changed the schema.
+        connection.execute_batch("SELECT 1 FROM sqlite_schema WHERE false").map_err(failed)?;
+        let has_extra_key_column = check_reads(connection, config, pattern.len())?;
         let detect = |place| {
             if pattern.is_plain() {
                 return PartUse::detect(connection, &config.select, config.delete.as_deref());
@@ -71,37 +96,52 @@ impl SelectStatement {
                 integer_min => Ok(PartUse { integer_min, ..PartUse::default() }),
             }
         };
-        let parts = (0..pattern.len()).map(detect).collect::<rusqlite::Result<_>>()?;
-        Ok(Self { sql: config.select.as_str().into(), pattern, format: config.format, has_extra_key_column, parts })
+        let parts = (0..pattern.len()).map(detect).collect::<rusqlite::Result<_>>().map_err(failed)?;
+        let inspection = Inspection { has_extra_key_column, parts };
+        if let Some(reason) = inspection.unknown_spellings()
+            && self.unknown_spellings() != Some(reason)
+        {
+            warn_of_unknown_spellings(&config.select, reason);
+        }
+        *self.inspection.lock() = Some(Arc::new(inspection));
+        Ok(())
     }
 
-    /// Returns the column of a key that has no parts.
-    pub(super) fn key_column(&self) -> KeyColumn {
-        self.parts[0].column
+    /// Returns the latest inspection that has succeeded.
+    pub(super) fn inspection(&self) -> rusqlite::Result<Arc<Inspection>> {
+        let message = "the database has rejected a statement, which `larder status` names";
+        let rejected = || rusqlite::Error::SqliteFailure(ffi::Error::new(ffi::SQLITE_SCHEMA), Some(message.to_owned()));
+        self.inspection.lock().clone().ok_or_else(rejected)
     }
 
-    pub(super) fn reads<'sql>(&'sql self, select_many: Option<&'sql str>) -> Reads<'sql> {
-        Reads { database: "SQLite", select: &self.sql, select_many, format: self.format }
+    pub(super) fn reads(&self) -> Reads<'_> {
+        let SqliteConfig { select, select_many, format, .. } = &self.config;
+        Reads { database: "SQLite", select, select_many: select_many.as_deref(), format: *format }
     }
 
     pub(super) fn spelling(&self, key: &Key) -> KeySpelling {
-        let canonical = self.pattern.respell(key, |place, value| self.parts[place].comparison.canonical(value));
-        let is_stored = self.parts[0].comparison.is_stored_as_spelled(key.as_bytes());
+        let Some(inspection) = self.inspection.lock().clone() else {
+            return KeyComparison::guess_spelling(&self.pattern, key);
+        };
+        let parts = &inspection.parts;
+        let canonical = self.pattern.respell(key, |place, value| parts[place].comparison.canonical(value));
+        let is_stored = parts[0].comparison.is_stored_as_spelled(key.as_bytes());
         canonical.map_or(KeySpelling::Canonical, |canonical| KeySpelling::Alias { canonical, is_stored })
     }
 
     pub(super) fn unknown_spellings(&self) -> Option<&'static str> {
-        self.parts.iter().find_map(|part| part.comparison.unknown_rule)
+        self.inspection.lock().as_ref()?.unknown_spellings()
     }
 
     /// Reads no further rows once the value is longer than `len_max`.
     pub(super) fn run(&self, connection: &Connection, key: &Key, len_max: usize) -> Result<KeyRows, QueryError> {
         let Some(values) = self.pattern.split(key.as_bytes()) else { return Ok(KeyRows::default()) };
-        let parameters = self.parts.iter().zip(&values).map(|(part, value)| part.representations(value));
+        let inspection = self.inspection()?;
+        let parameters = inspection.parts.iter().zip(&values).map(|(part, value)| part.representations(value));
         let Some(parameters) = parameters.collect::<Option<Vec<_>>>() else { return Ok(KeyRows::default()) };
-        let failed = |error| QueryError::while_running(connection, &self.sql, error);
-        let mut statement = connection.prepare_cached(&self.sql)?;
-        let mut found = RowCollector::new(self.format, len_max);
+        let failed = |error| QueryError::while_running(connection, &self.config.select, error);
+        let mut statement = connection.prepare_cached(&self.config.select)?;
+        let mut found = RowCollector::new(self.config.format, len_max);
         let mut attempts = Vec::from([0, 1].map(|attempt| Vec::from_iter(parameters.iter().map(|it| it[attempt]))));
         attempts.dedup();
         for parameters in attempts {
@@ -112,7 +152,7 @@ impl SelectStatement {
             let (mut rows, mut has_rows) = (statement.raw_query(), false);
             while let Some(row) = rows.next().map_err(failed)? {
                 has_rows = true;
-                if !found.add(read_value(connection, self.format, row, 0)?) {
+                if !found.add(read_value(connection, self.config.format, row, 0)?) {
                     break;
                 }
             }

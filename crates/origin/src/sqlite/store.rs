@@ -76,10 +76,7 @@ impl SqliteWriteContext {
         if upsert.is_none() && delete.is_none() {
             return Ok(None);
         }
-        let open_error = |error: rusqlite::Error| {
-            let message = error_message(&error);
-            ConfigError::new("url", format!("{} can't be opened for writing: {message}", config.database()))
-        };
+        let open_error = |error| config.open_error("writing", &error);
         let writer = SqliteWriter::open(config.database()).map_err(open_error)?;
         let statements = writer
             .database
@@ -169,9 +166,9 @@ impl SqliteStatements {
         connection: &Connection,
         key: &'key Key,
     ) -> rusqlite::Result<Vec<ValueRef<'key>>> {
-        let mut forms: Vec<_> = self.select.key_column().representations(key.as_bytes()).collect();
+        let mut forms: Vec<_> = self.select.inspection()?.key_column().representations(key.as_bytes()).collect();
         if forms.len() > 1 {
-            let mut select = connection.prepare_cached(&self.select.sql)?;
+            let mut select = connection.prepare_cached(&self.select.config.select)?;
             let mut found = Vec::new();
             for form in &forms {
                 if select.exists([*form])? {
@@ -200,8 +197,9 @@ impl SqliteStatements {
         let Some(upsert_many) = &self.upsert_many else { return Ok(None) };
         let mut outcome = vec![SqliteWriteOutcome::Done; updates.len()];
         let (mut keys, mut values, mut versions, mut batched) = (Vec::new(), Vec::new(), Vec::new(), Vec::new());
+        let key_column = self.select.inspection()?.key_column();
         for (index, (outcome, update)) in outcome.iter_mut().zip(updates).enumerate() {
-            match as_json_strings(update).filter(|_| self.select.key_column() == KeyColumn::Text) {
+            match as_json_strings(update).filter(|_| key_column == KeyColumn::Text) {
                 Some((key, value)) => {
                     batched.push(index);
                     keys.push(key);
@@ -233,7 +231,7 @@ impl SqliteStatements {
     /// Gives `error` the code of a schema change if a statement no longer compiles. SQLite reports a missing column
     /// with the same code as malformed JSON.
     fn blame_schema(&self, connection: &Connection, error: rusqlite::Error) -> rusqlite::Error {
-        let mut statements = self.all().map(|write| &write.sql).chain([&self.select.sql]);
+        let mut statements = self.all().map(|write| &*write.sql).chain([&*self.select.config.select]);
         if matches!(error.sqlite_error_code(), None | Some(ErrorCode::Unknown))
             && statements.any(|sql| connection.prepare(sql).is_err())
         {

@@ -2,12 +2,14 @@
 
 use std::{sync::Arc, time::Duration};
 
-use larder_core::{GroupConfig, Loader, Store, Value, peer::Condition};
+use larder_core::{Found, GroupConfig, Loader, Store, Value, internal::KeySpelling, peer::Condition};
 use larder_origin::{PostgresConfig, PostgresOrigin, SqliteConfig, SqliteOrigin};
 use larder_testkit::{log::LogCapture, servers::postgres::PostgresServer};
 
 use crate::{
     behind::{TIMEOUT, TestNode, start_cluster},
+    let_connections_idle,
+    loads::{key, load, load_many},
     sqlite::Database,
 };
 
@@ -222,4 +224,135 @@ const ADAS: [&str; 3] = ["ada", "ADA", "Ada"];
 
 fn folded(statement: &str) -> String {
     statement.replace("k = $1", "lower(k) = lower($1)")
+}
+
+const CITEXT_AND_COLLATIONS: &str = "CREATE EXTENSION citext;
+    CREATE COLLATION loose (provider = icu, locale = 'und-u-ks-level2', deterministic = false);
+    CREATE COLLATION danish (provider = icu, locale = 'da-u-ks-level2', deterministic = false)";
+
+#[tokio::test]
+#[ignore = "needs postgres"]
+async fn postgres_key_is_folded_only_if_its_comparison_ignores_the_spelling() {
+    let server = PostgresServer::start();
+    let admin = server.admin();
+    admin.run(CITEXT_AND_COLLATIONS);
+    admin.run(
+        "CREATE TABLE t (name text, mail citext, code char(5), price numeric, city text COLLATE loose,
+            town text COLLATE danish);
+        CREATE FUNCTION is_kim(login citext) RETURNS bool LANGUAGE sql AS $$ SELECT login::text = 'Kim' $$",
+    );
+    let mut mistakes = Vec::new();
+    for (condition, spelled, is_folded) in [
+        ("mail = $1", "Kim", true),
+        ("$1::citext = t.mail", "Kim", true),
+        ("mail = CAST($1 AS public.citext)", "Kim", true),
+        ("name::citext = $1", "Kim", true),
+        ("name = $1::citext", "Kim", false),
+        ("name = CAST($1 AS citext)", "Kim", false),
+        ("name = $1::citext::citext", "Kim", false),
+        ("mail::text = $1::citext", "Kim", false),
+        ("mail = $1::citext::text", "Kim", false),
+        ("mail = $1 OR name = $1", "Kim", false),
+        ("is_kim($1)", "Kim", false),
+        ("is_kim(login => $1)", "Kim", false),
+        ("code = $1::char(5)", "ab ", true),
+        ("name = $1::char(5)", "ab ", false),
+        ("octet_length($1::bpchar) = 3", "ab ", false),
+        ("price BETWEEN 1 AND $1 OR price >= $1", "1.50", true),
+        ("length(name) = $1::numeric", "1.50", true),
+        ("name = $1::numeric::text", "1.50", false),
+        ("city = $1", "Kim", true),
+        ("/* city = $1 */ name = $1", "Kim", false),
+        ("town = $1", "aA", false),
+    ] {
+        let config = PostgresConfig::new(server.url(), format!("SELECT name FROM t WHERE {condition}"));
+        let origin = PostgresOrigin::new(config).unwrap();
+        assert_eq!(origin.check().await, Ok(true), "{condition}");
+        if matches!(origin.key_spelling(&key(spelled)), KeySpelling::Alias { .. }) != is_folded {
+            mistakes.push(condition);
+        }
+    }
+    assert!(mistakes.is_empty(), "{mistakes:#?}");
+}
+
+#[tokio::test]
+#[ignore = "needs postgres"]
+async fn postgres_number_that_is_compared_as_text_keeps_its_zeros() {
+    let server = PostgresServer::start();
+    server.admin().run("CREATE TABLE t (k text); INSERT INTO t VALUES ('1.5'), ('1.50')");
+    let config = PostgresConfig::new(server.url(), "SELECT k FROM t WHERE k = $1::numeric::text")
+        .select_many("SELECT k, k FROM t WHERE k = ANY($1::numeric[]::text[])");
+    let origin = PostgresOrigin::new(config).unwrap();
+    let keys = ["1.5", "1.50"];
+    assert_eq!(load_many(&origin, &keys).await, keys.map(|key| Found::Value(key.into())));
+}
+
+/// The origin has a row for the first spelling. `migrate` makes it tell both apart, and adds a row for the second.
+async fn assert_migration_ends_folding(nodes: &[TestNode], [canonical, other]: [&str; 2], migrate: impl Fn()) {
+    assert_all_read(nodes, &[canonical, other], Some("first")).await;
+    migrate();
+    let_connections_idle().await;
+    assert_all_read(nodes, &[other], Some("second")).await;
+}
+
+#[tokio::test]
+#[ignore = "needs postgres"]
+async fn postgres_keys_part_when_a_migration_tells_them_apart() {
+    let server = PostgresServer::start();
+    let admin = server.admin();
+    admin.run(CITEXT_AND_COLLATIONS);
+    for (column, keys @ [canonical, other]) in [
+        ("citext", ["kim", "Kim"]),
+        ("char(5)", ["kim", "kim "]),
+        ("text COLLATE loose", ["kim", "Kim"]),
+        ("uuid", [UUIDS[0], UUIDS[1]]),
+    ] {
+        admin.run(&format!("DROP TABLE IF EXISTS t; CREATE TABLE t (k {column}, v text)"));
+        admin.run(&format!("INSERT INTO t VALUES ('{canonical}', 'first')"));
+        let nodes = start(None, || postgres_reader(&server, false)).await;
+        let migration = format!("ALTER TABLE t ALTER k TYPE text; INSERT INTO t VALUES ('{other}', 'second')");
+        assert_migration_ends_folding(&nodes, keys, || admin.run(&migration)).await;
+    }
+}
+
+fn postgres_reader(server: &PostgresServer, follows: bool) -> PostgresOrigin {
+    PostgresOrigin::new(PostgresConfig::new(server.url(), SELECT).follow(follows)).unwrap()
+}
+
+/// A migration must show as soon as `sync` returns, also on a node that does not listen.
+#[tokio::test]
+#[ignore = "needs postgres"]
+async fn followed_query_without_writes_loads_each_spelling_by_the_present_type() {
+    let server = PostgresServer::start();
+    let admin = server.admin();
+    admin.run("CREATE TABLE t (k char(5), v text); INSERT INTO t VALUES ('kim', 'first')");
+    let origin = postgres_reader(&server, true);
+    assert_eq!(load(&origin, "kim ").await.unwrap().found, Found::Value("first".into()));
+    assert_eq!(origin.key_spelling(&key("kim ")), KeySpelling::Canonical);
+    admin.run("ALTER TABLE t ALTER k TYPE text");
+    assert_eq!(load(&origin, "kim ").await.unwrap().found, Found::Nothing);
+}
+
+#[tokio::test]
+async fn sqlite_keys_part_when_a_migration_tells_them_apart() {
+    for (column, keys @ [canonical, other]) in [("TEXT COLLATE NOCASE", ["kim", "Kim"]), ("INT", ["7", "007"])] {
+        let database =
+            Database::new(&format!("CREATE TABLE t (k {column}, v); INSERT INTO t VALUES ('{canonical}', 'first')"));
+        let nodes = start(None, || SqliteOrigin::open(SqliteConfig::new(&database.url, SELECT)).unwrap()).await;
+        let migration = format!("DROP TABLE t; CREATE TABLE t (k TEXT, v); INSERT INTO t VALUES ('{other}', 'second')");
+        assert_migration_ends_folding(&nodes, keys, || database.writer.execute_batch(&migration).unwrap()).await;
+    }
+}
+
+#[test]
+fn sqlite_key_is_not_folded_for_an_expression_with_the_name_of_a_column() {
+    let database = Database::new(
+        "CREATE TABLE t (k TEXT COLLATE NOCASE, v); CREATE VIEW same AS SELECT * FROM t;
+        CREATE VIEW exact AS SELECT k COLLATE BINARY AS k, v FROM t",
+    );
+    for (source, is_folded) in [("same", true), ("exact", false), ("(SELECT upper(k) k, v FROM t)", false)] {
+        let config = SqliteConfig::new(&database.url, format!("SELECT v FROM {source} WHERE k = $1"));
+        let spelling = SqliteOrigin::open(config).unwrap().key_spelling(&key("Kim"));
+        assert_eq!(matches!(spelling, KeySpelling::Alias { .. }), is_folded, "{source}");
+    }
 }
