@@ -160,6 +160,7 @@ pub mod internal {
         node::{
             drain::{COPY_OVERTIME_MAX, DrainBudget},
             server::{RegistryHandle, ServerPorts, ServerSetup, SettingNames},
+            start_condition::StartCondition,
         },
         snapshot::{KeptGroup, Snapshots},
     };

@@ -31,6 +31,13 @@ impl ConfigError {
         self.setting
     }
 
+    /// Returns whether the error is in an SQL statement, which a migration can cause.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_about_statement(&self) -> bool {
+        ["select", "select_many", "upsert", "upsert_many", "delete"].contains(&self.setting)
+    }
+
     /// Returns a description of the problem and how to fix it.
     #[must_use]
     pub fn message(&self) -> &str {

@@ -49,9 +49,13 @@ impl Join {
             membership.announce(MemberState::Joining).await?;
             membership.look().await;
             let transport = self.builder.grpc_transport();
+            let accepted = async {
+                self.wait_until_accepted(membership, &transport).await?;
+                self.builder.check_conditions(membership).await
+            };
             tokio::select! {
                 biased;
-                accepted = self.wait_until_accepted(membership, &transport) => accepted?,
+                accepted = accepted => accepted?,
                 never = transport.answer_while_waiting(self.listener.as_ref()) => match never {},
             }
             start(self.builder, self.listener).await

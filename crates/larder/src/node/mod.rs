@@ -47,6 +47,7 @@ pub(crate) mod server;
 mod settings;
 mod shutdown;
 mod start;
+pub(crate) mod start_condition;
 #[cfg(feature = "test-util")]
 mod test_cluster;
 
@@ -276,6 +277,7 @@ pub struct NodeBuilder {
     journal: Option<Arc<dyn Records>>,
     locks: Option<Arc<dyn LockService>>,
     is_first_start: bool,
+    start_conditions: Vec<start_condition::StartCondition>,
     #[cfg(feature = "tls")]
     security_settings: larder_peer::security::SecuritySettings,
     /// Loaded from the settings when the node starts.
@@ -306,6 +308,7 @@ impl Default for NodeBuilder {
             journal: None,
             locks: None,
             is_first_start: false,
+            start_conditions: Vec::new(),
             #[cfg(feature = "tls")]
             security_settings: Default::default(),
             security: Security::default(),

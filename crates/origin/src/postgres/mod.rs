@@ -61,7 +61,10 @@ use self::{
 };
 use crate::{
     ConfigError, SqlFormat,
-    sql::{BatchRows, KeyPattern, KeyRows, KeyUse, Reads, RowCollector, define_reads, warn_of_unknown_spellings},
+    sql::{
+        BatchRows, KeyPattern, KeyRows, KeyUse, Reads, RowCollector, define_reads, define_writes,
+        warn_of_unknown_spellings,
+    },
     too_large,
 };
 
@@ -190,6 +193,14 @@ impl PostgresOrigin {
     /// Fails without [`follow`](PostgresConfig::follow), if `select` can't be followed, or if the server can't be reached.
     pub async fn explain(&self) -> Result<Explanation, LoadError> {
         self.follower.as_ref().ok_or("the origin does not follow its query: set follow")?.explain().await
+    }
+
+    /// Returns the origin's definition together with the statements that write.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn all_statements(&self) -> String {
+        let SqlStatements { upsert, upsert_many, delete, .. } = &self.sql;
+        define_writes(&self.definition, [upsert, upsert_many, delete].map(Option::as_deref))
     }
 
     fn report_unknown_spellings(&self, reason: &'static str) {

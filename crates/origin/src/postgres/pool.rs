@@ -179,8 +179,16 @@ impl PostgresPoolState {
         if let Some(prepared) = prepared {
             return Ok(PreparedConnection { raw, prepared });
         }
-        match timeout(CONNECT_TIME_MAX, self.prepare_or_cancel(raw)).await {
-            Ok(Err(ConnectError::Unavailable(_))) => self.connect().await,
+        match timeout(CONNECT_TIME_MAX, self.prepare_or_cancel(Arc::clone(&raw))).await {
+            Ok(Err(ConnectError::Unavailable(_))) => {
+                drop(raw);
+                self.connect().await
+            }
+            // The other origins still need the connection.
+            Ok(Err(ConnectError::Misconfigured(error))) if error.is_about_statement() => {
+                self.shared.put_back(raw);
+                Err(ConnectError::Misconfigured(error))
+            }
             Ok(prepared) => prepared,
             Err(_) => Err(locked_table_error()),
         }

@@ -18,7 +18,7 @@ pub(crate) use self::parameters::{is_cast_to_integer, is_compared_with_expressio
 pub(crate) use self::{
     column_names::check_column_names,
     key_pattern::KeyPattern,
-    parameters::{counts_rows, focus_on_part},
+    parameters::{counts_rows, focus_on_part, uses_parameter},
     rows::{BatchRows, KeyRows, Reads, RowCollector},
     shape::{KeyUse, Unchanged, WriteShape},
     text::with_line_feeds,
@@ -27,7 +27,7 @@ pub(crate) use self::{
 pub(crate) use self::{
     comparisons::ComparedKey,
     key_pattern::KeyParts,
-    parameters::{replace_parameters, uses_parameter},
+    parameters::replace_parameters,
     shape::{compared_column, inserted_table, is_call},
     text::unterminated,
 };
@@ -69,6 +69,15 @@ pub(crate) fn define_reads(kind: &str, select: &str, select_many: Option<&str>, 
         SqlFormat::Rows => "rows",
     };
     Definition::of(kind).with("select", [select]).with("select_many", select_many).with("format", [format])
+}
+
+/// Adds the statements that write to an origin's definition.
+pub(crate) fn define_writes(definition: &str, [upsert, upsert_many, delete]: [Option<&str>; 3]) -> String {
+    Definition::of(definition)
+        .with("upsert", upsert)
+        .with("upsert_many", upsert_many)
+        .with("delete", delete)
+        .into_text()
 }
 
 /// Fails if an origin whose keys have parts, or whose values are lists, has one of the `other` statements. Those take

@@ -28,7 +28,6 @@ pub(crate) fn focus_on_part(sql: &str, place: usize) -> String {
 }
 
 /// Returns whether a statement has a parameter such as `$3` outside its comments and quotes.
-#[cfg(feature = "postgres")]
 pub(crate) fn uses_parameter(sql: &str, parameter: &str) -> bool {
     tokenize(sql).iter().any(|word| word == parameter)
 }

@@ -23,13 +23,14 @@ use self::{
     read_pool::{QueryError, SqliteReadPool, error_message},
     row::{column_bytes, read_value},
     select::SelectStatement,
+    statement::check_writes,
     store::SqliteWriteContext,
 };
 use crate::{
     ConfigError, SqlFormat,
     sql::{
         BatchRows, KeyPattern, LEARN_PAUSE_FACTOR, LEARN_TIME_MAX, SPELLINGS_AGE_MAX, check_other_statements,
-        define_reads, focus_on_part, is_compared_with_expression, with_line_feeds,
+        define_reads, define_writes, focus_on_part, is_compared_with_expression, with_line_feeds,
     },
 };
 
@@ -285,12 +286,21 @@ impl SqliteOrigin {
     ///
     /// Fails if `url`, `key`, `select`, `select_many`, `upsert`, `delete`, `upsert_many` or `batch_len_max` is invalid.
     pub fn open(config: SqliteConfig) -> Result<Self, ConfigError> {
+        let origin = Self::open_unchecked(config)?;
+        origin.check()?;
+        Ok(origin)
+    }
+
+    /// Opens the database without validating the statements. Requests fail until [`check`](Self::check) has accepted
+    /// those that read.
+    #[doc(hidden)]
+    pub fn open_unchecked(config: SqliteConfig) -> Result<Self, ConfigError> {
         let pattern = config.parse_key()?;
-        let open_error = |error| config.open_error("reading", &error);
-        let connections = SqliteReadPool::open(config.database()).map_err(open_error)?;
-        let select = Arc::new(SelectStatement::new(config.clone(), pattern));
-        connections.database.run_blocking(|connection| select.inspect(connection)).map_err(open_error)??;
-        let writes = SqliteWriteContext::open(&config, &select)?;
+        let select = Arc::new(SelectStatement::new(config, pattern));
+        let config = &select.config;
+        let connections =
+            SqliteReadPool::open(config.database()).map_err(|error| config.open_error("reading", &error))?;
+        let writes = SqliteWriteContext::open(config, &select)?;
         let definition = define_reads("sqlite", &config.select, config.select_many.as_deref(), config.format);
         Ok(Self {
             definition: definition.with("database", [config.database()]).with("key", &config.key).into_text(),
@@ -298,10 +308,32 @@ impl SqliteOrigin {
             reads_back: config.reads_back,
             path: config.database().split('?').next().unwrap_or_default().into(),
             writes,
-            select,
             next_inspection: Instant::now().into(),
             batch_len_max: config.batch_len_max,
+            select,
         })
+    }
+
+    /// Validates the statements against the present schema. This call blocks.
+    #[doc(hidden)]
+    pub fn check(&self) -> Result<(), ConfigError> {
+        let config = &self.select.config;
+        let open_error = |error| config.open_error("reading", &error);
+        let checked = self.connections.database.run_blocking(|connection| {
+            // The handler of the connection's last load would interrupt the check.
+            connection.progress_handler(0, None::<fn() -> bool>).map_err(open_error)?;
+            self.select.inspect(connection)?;
+            check_writes(connection, config)
+        });
+        checked.map_err(open_error)?
+    }
+
+    /// Returns the origin's definition together with the statements that write.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn all_statements(&self) -> String {
+        let SqliteConfig { upsert, upsert_many, delete, .. } = &self.select.config;
+        define_writes(&self.definition, [upsert, upsert_many, delete].map(Option::as_deref))
     }
 
     /// Returns true if `upsert` or `delete` is set. Otherwise all writes are refused.

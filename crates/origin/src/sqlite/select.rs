@@ -86,9 +86,11 @@ impl SelectStatement {
         // Only running a statement makes SQLite notice that another connection has changed the schema.
         connection.execute_batch("SELECT 1 FROM sqlite_schema WHERE false").map_err(failed)?;
         let has_extra_key_column = check_reads(connection, config, pattern.len())?;
+        // A delete that the database rejects must not keep the loads from working.
+        let delete = config.delete.as_deref().filter(|delete| connection.prepare(delete).is_ok());
         let detect = |place| {
             if pattern.is_plain() {
-                return PartUse::detect(connection, &config.select, config.delete.as_deref());
+                return PartUse::detect(connection, &config.select, delete);
             }
             let select = focus_on_part(&config.select, place);
             match counts_rows(&select).then_some(0).or_else(|| is_cast_to_integer(&select).then_some(i64::MIN)) {

@@ -1,4 +1,4 @@
-//! Validates the configured statements when the database is opened, and binds their parameters by name.
+//! Validates the configured statements against the schema, and binds their parameters by name.
 
 use std::collections::BTreeSet;
 
@@ -7,7 +7,7 @@ use rusqlite::{Connection, Statement, types::ValueRef};
 use super::read_pool::error_message;
 use crate::{
     ConfigError, SqlFormat, SqliteConfig,
-    sql::{check_column_names, has_extra_key_column, parameters_error},
+    sql::{check_column_names, has_extra_key_column, parameters_error, uses_parameter},
 };
 
 /// Checks `select` and `select_many`. Returns whether the latter has a key column that is no part of the value.
@@ -54,6 +54,44 @@ fn check_read<'connection>(
     Ok(statement)
 }
 
+/// Checks `upsert`, `delete` and `upsert_many`.
+pub(super) fn check_writes(connection: &Connection, config: &SqliteConfig) -> Result<(), ConfigError> {
+    let SqliteConfig { upsert, delete, upsert_many, .. } = config;
+    for (setting, sql) in [("upsert", upsert), ("delete", delete), ("upsert_many", upsert_many)] {
+        if let Some(sql) = sql {
+            check_write(connection, setting, sql)?;
+        }
+    }
+    if let (Some(one), Some(many)) = (upsert, upsert_many)
+        && uses_parameter(one, "$3") != uses_parameter(many, "$3")
+    {
+        return Err(ConfigError::new("upsert_many", "must name $3, the version, if and only if upsert does"));
+    }
+    Ok(())
+}
+
+/// Checks that `sql` is a valid write statement that takes the required parameters and returns no columns.
+fn check_write(connection: &Connection, setting: &'static str, sql: &str) -> Result<(), ConfigError> {
+    let fail = |message: String| Err(ConfigError::new(setting, message));
+    let takes_value = setting != "delete";
+    let statement = prepare(connection, setting, sql)?;
+    if statement.readonly() {
+        return fail(format!("must write: {sql:?}"));
+    }
+    let numbers: Vec<Option<usize>> = (1..=statement.parameter_count())
+        .map(|index| parameter_number(&statement, index).filter(|number| (1..=3).contains(number)))
+        .collect();
+    let uses = |number| numbers.contains(&Some(number));
+    if numbers.contains(&None) || !uses(1) || uses(2) != takes_value {
+        let required = if takes_value { "$1, the key, and $2, the value" } else { "$1, the key" };
+        return fail(format!("must take {required}, and may take $3, the version, and nothing else: {sql:?}"));
+    }
+    if statement.column_count() != 0 {
+        return fail(format!("returns columns, and should return none: leave RETURNING out of {sql:?}"));
+    }
+    Ok(())
+}
+
 fn prepare<'connection>(
     connection: &'connection Connection,
     setting: &'static str,
@@ -73,7 +111,7 @@ fn prepare<'connection>(
     })
 }
 
-/// A validated statement that writes or deletes values.
+/// A statement that writes or deletes values.
 pub(super) struct WriteStatement {
     pub(super) sql: Box<str>,
     /// Whether the statement uses the version. If so, changing no rows means that a newer version exists.
@@ -89,30 +127,8 @@ pub(super) struct WriteParameters<'update> {
 }
 
 impl WriteStatement {
-    /// Checks that `sql` is a valid write statement that takes the required parameters and returns no columns.
-    pub(super) fn check(
-        connection: &Connection,
-        setting: &'static str,
-        sql: &str,
-        takes_value: bool,
-    ) -> Result<Self, ConfigError> {
-        let fail = |message: String| Err(ConfigError::new(setting, message));
-        let statement = prepare(connection, setting, sql)?;
-        if statement.readonly() {
-            return fail(format!("must write: {sql:?}"));
-        }
-        let numbers: Vec<Option<usize>> = (1..=statement.parameter_count())
-            .map(|index| parameter_number(&statement, index).filter(|number| (1..=3).contains(number)))
-            .collect();
-        let uses = |number| numbers.contains(&Some(number));
-        if numbers.contains(&None) || !uses(1) || uses(2) != takes_value {
-            let required = if takes_value { "$1, the key, and $2, the value" } else { "$1, the key" };
-            return fail(format!("must take {required}, and may take $3, the version, and nothing else: {sql:?}"));
-        }
-        if statement.column_count() != 0 {
-            return fail(format!("returns columns, and should return none: leave RETURNING out of {sql:?}"));
-        }
-        Ok(Self { fences: uses(3), sql: sql.into() })
+    pub(super) fn new(sql: &str) -> Self {
+        Self { sql: sql.into(), fences: uses_parameter(sql, "$3") }
     }
 
     /// Runs the statement and returns the number of rows changed.

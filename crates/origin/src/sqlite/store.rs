@@ -67,7 +67,7 @@ impl From<SqliteWriteOutcome> for Result<Applied, UpdateError> {
 }
 
 impl SqliteWriteContext {
-    /// Opens the write connection and validates the write statements. Returns `None` if none are configured.
+    /// Opens the write connection. Returns `None` if no write statement is configured.
     pub(super) fn open(config: &SqliteConfig, select: &Arc<SelectStatement>) -> Result<Option<Self>, ConfigError> {
         let SqliteConfig { upsert, delete, upsert_many, .. } = config;
         if upsert.is_none() && upsert_many.is_some() {
@@ -78,34 +78,19 @@ impl SqliteWriteContext {
         }
         let open_error = |error| config.open_error("writing", &error);
         let writer = SqliteWriter::open(config.database()).map_err(open_error)?;
-        let statements = writer
-            .database
-            .run_blocking(|connection| {
-                if connection.is_readonly("main").is_ok_and(|is_readonly| is_readonly) {
-                    return Err(ConfigError::new("url", format!("{} is read-only", config.database())));
-                }
-                let check = |setting, sql: &Option<String>, takes_value| {
-                    sql.as_deref().map(|sql| WriteStatement::check(connection, setting, sql, takes_value)).transpose()
-                };
-                let shape = |sql: &Option<String>| WriteShape::new(&config.select, sql.as_deref().unwrap_or_default());
-                Ok::<_, ConfigError>(SqliteStatements {
-                    upsert_shape: if config.format == SqlFormat::Row {
-                        shape(upsert).for_rows()
-                    } else {
-                        shape(upsert)
-                    },
-                    delete_shape: shape(delete),
-                    select: Arc::clone(select),
-                    upsert: check("upsert", upsert, true)?,
-                    delete: check("delete", delete, false)?,
-                    upsert_many: check("upsert_many", upsert_many, true)?,
-                })
-            })
-            .map_err(open_error)??;
-        let fences = |write: &Option<WriteStatement>| write.as_ref().is_some_and(|write| write.fences);
-        if statements.upsert_many.is_some() && fences(&statements.upsert_many) != fences(&statements.upsert) {
-            return Err(ConfigError::new("upsert_many", "must name $3, the version, if and only if upsert does"));
+        let is_read_only = writer.database.run_blocking(|connection| connection.is_readonly("main"));
+        if is_read_only.map_err(open_error)?.is_ok_and(|is_read_only| is_read_only) {
+            return Err(ConfigError::new("url", format!("{} is read-only", config.database())));
         }
+        let shape = |sql: &Option<String>| WriteShape::new(&config.select, sql.as_deref().unwrap_or_default());
+        let statements = SqliteStatements {
+            upsert_shape: if config.format == SqlFormat::Row { shape(upsert).for_rows() } else { shape(upsert) },
+            delete_shape: shape(delete),
+            select: Arc::clone(select),
+            upsert: upsert.as_deref().map(WriteStatement::new),
+            delete: delete.as_deref().map(WriteStatement::new),
+            upsert_many: upsert_many.as_deref().map(WriteStatement::new),
+        };
         Ok(Some(Self { writer, statements: statements.into() }))
     }
 }

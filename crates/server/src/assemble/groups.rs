@@ -7,37 +7,41 @@ use larder::{
     Error, ErrorKind, Node,
     core::{GroupConfig, Loader, internal::OriginWrites},
     internal::KeptGroup,
-    origin::{behind::Behind, journal::Journal},
+    origin::{ConfigError, behind::Behind, journal::Journal},
 };
 use parking_lot::Mutex;
-use tokio::task::JoinSet;
+use tokio::{task::JoinSet, time::sleep};
 
 use super::{
-    OriginInterfaces,
-    origins::{check_statements, create_origin},
+    NodeFiles, OriginInterfaces,
+    known_queries::{QueryFile, query_id},
+    origins::{SqlOrigin, create_origin},
     previous_release,
-    replaceable::ReplaceableOrigin,
+    replaceable::{Replaceable, ReplaceableOrigin},
 };
 use crate::{
     commands::Failure,
     config::{GroupSection, SecretWatch, Settings, WriteMode},
 };
 
+/// How often rejected statements are checked again. Each check may cost the database a connection and a line in its log.
+const RECHECK_INTERVAL: Duration = Duration::from_secs(3);
+
+/// The groups that have started with rejected statements, each with the database's latest reason.
+type Rejections = Arc<Mutex<BTreeMap<String, ConfigError>>>;
+
 /// A group's origin, and what keeps it current.
 pub(crate) struct HostedOrigin {
     origin: ReplaceableOrigin,
     secrets: SecretWatch,
-    feed_task: JoinSet<()>,
+    /// Identifies the statements of an SQL origin.
+    pub(super) query_id: Option<String>,
+    /// Why the database has rejected the statements, if the group opens nevertheless.
+    pub(super) rejection: Option<ConfigError>,
+    tasks: JoinSet<()>,
 }
 
 impl HostedOrigin {
-    /// Checks the statements of the group `name` against its database.
-    pub(crate) async fn check(config: &Settings, name: &str) -> Result<(), Failure> {
-        let group = &config.groups[name];
-        let checked = check_statements(&group.origin).await;
-        checked.map_err(|error| Failure::failed(format!("groups.{name}.origin: {error}")))
-    }
-
     /// Creates the origin of the group `name`.
     pub(crate) fn new(config: &Settings, name: &str) -> Result<Self, Failure> {
         let (group, key) = (&config.groups[name], format!("groups.{name}.origin"));
@@ -46,8 +50,49 @@ impl HostedOrigin {
         if group.write != WriteMode::None && origin.store.is_none() {
             return Err(Failure::failed(format!("groups.{name}.write: the origin does not support writes")));
         }
-        Ok(Self { origin: ReplaceableOrigin::new(origin), secrets, feed_task: JoinSet::new() })
+        Ok(Self {
+            query_id: origin.sql.as_ref().map(|sql| query_id(&sql.statements())),
+            origin: ReplaceableOrigin::new(origin),
+            secrets,
+            rejection: None,
+            tasks: JoinSet::new(),
+        })
     }
+
+    /// Checks the statements against the database, if there are any and it can be reached.
+    pub(crate) async fn check(&self) -> Result<(), ConfigError> {
+        let Some(sql) = &self.origin.sql else { return Ok(()) };
+        if !sql.get().check_statements().await? {
+            tracing::warn!(
+                "a PostgreSQL origin can't be reached or is not ready: loads will fail until it is available"
+            );
+        }
+        Ok(())
+    }
+
+    /// Keeps checking statements that were rejected.
+    fn watch_rejection(&mut self, group: &str, rejections: &Rejections) {
+        let Some(error) = self.rejection.take() else { return };
+        let Some(sql) = self.origin.sql.clone() else { return };
+        tracing::error!(group, %error, "a query that was in use no longer works, but the other groups start");
+        rejections.lock().insert(group.to_owned(), error);
+        self.tasks.spawn(wait_until_accepted(group.to_owned(), sql, rejections.clone()).boxed());
+    }
+}
+
+async fn wait_until_accepted(group: String, sql: Arc<Replaceable<dyn SqlOrigin>>, rejections: Rejections) {
+    loop {
+        sleep(RECHECK_INTERVAL).await;
+        match sql.get().check_statements().await {
+            Ok(true) => break,
+            Ok(false) => {}
+            Err(error) => {
+                rejections.lock().entry(group.clone()).and_modify(|latest| *latest = error);
+            }
+        }
+    }
+    rejections.lock().remove(&group);
+    tracing::info!(group, "the group's query works again");
 }
 
 /// The origins and background tasks of a daemon's groups.
@@ -58,6 +103,9 @@ pub(crate) struct DaemonGroups {
     started_with: Box<Settings>,
     origins: Mutex<BTreeMap<String, HostedOrigin>>,
     flushing: Mutex<Flushing>,
+    query_file: Arc<QueryFile>,
+    /// Not part of `origins`, whose lock is held during I/O.
+    rejections: Rejections,
 }
 
 #[derive(Default)]
@@ -70,10 +118,12 @@ struct Flushing {
 }
 
 impl DaemonGroups {
-    pub(super) fn new(node: Node, config: &Settings, journal: Option<Journal>, behind: Option<Behind>) -> Self {
+    pub(super) fn new(node: Node, config: &Settings, files: &NodeFiles, behind: Option<Behind>) -> Self {
         Self {
             node,
-            journal,
+            journal: files.journal.clone(),
+            query_file: files.queries.clone(),
+            rejections: Arc::default(),
             started_with: Box::new(config.clone()),
             origins: Mutex::default(),
             flushing: Mutex::new(Flushing { behind, ..Flushing::default() }),
@@ -86,6 +136,22 @@ impl DaemonGroups {
 
     pub(crate) fn write_delay(&self, group: &str) -> Option<Duration> {
         self.flushing.lock().delays.get(group).copied()
+    }
+
+    /// Returns whether an open group has the statements with this ID.
+    pub(crate) fn has_query(&self, id: &str) -> bool {
+        self.origins.lock().values().any(|hosted| hosted.query_id.as_deref() == Some(id))
+    }
+
+    /// Records the statements of the open groups for the next start. This call blocks.
+    pub(crate) fn save_queries(&self) {
+        let ids = self.origins.lock().values().filter_map(|hosted| hosted.query_id.clone()).collect();
+        self.query_file.save(ids);
+    }
+
+    /// Returns why the database rejects the statements of `group`, if it has since the start.
+    pub(crate) fn rejection(&self, group: &str) -> Option<ConfigError> {
+        self.rejections.lock().get(group).cloned()
     }
 
     pub(crate) fn open(
@@ -113,8 +179,9 @@ impl DaemonGroups {
             None,
         )?;
         if let Some(changes) = changes {
-            hosted.feed_task.spawn(async move { match group.follow_feed(changes).await {} }.boxed());
+            hosted.tasks.spawn(async move { match group.follow_feed(changes).await {} }.boxed());
         }
+        hosted.watch_rejection(name, &self.rejections);
         self.set_warm_restart(name, config);
         self.origins.lock().insert(name.to_owned(), hosted);
         Ok(())
@@ -160,6 +227,7 @@ impl DaemonGroups {
         self.node.core().close_groups(names)?;
         let stays = |name: &String| names.iter().all(|closed| **closed != **name);
         self.flushing.lock().delays.retain(|name, _| stays(name));
+        self.rejections.lock().retain(|name, _| stays(name));
         self.origins.lock().retain(|name, _| stays(name));
         Ok(())
     }

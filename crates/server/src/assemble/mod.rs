@@ -34,6 +34,7 @@ use crate::{
 
 mod cluster;
 mod groups;
+mod known_queries;
 mod origins;
 mod ports;
 mod previous_release;

@@ -2,6 +2,7 @@
 
 use std::{fs::File, io, sync::Arc};
 
+use futures_util::future::BoxFuture;
 use larder::{
     core::{Store, changes::ChangeFeed},
     origin::{
@@ -11,6 +12,7 @@ use larder::{
     },
     untyped::Loader,
 };
+use tokio::task::spawn_blocking;
 
 use crate::config::OriginConfig;
 
@@ -30,46 +32,74 @@ pub(super) struct OriginParts {
     pub(super) loader: Option<Arc<dyn Loader>>,
     pub(super) store: Option<Arc<dyn Store>>,
     pub(super) changes: Option<Arc<dyn FeedSource>>,
+    pub(super) sql: Option<Arc<dyn SqlOrigin>>,
 }
 
 impl OriginParts {
     fn new(origin: impl Loader + Store, is_writable: bool) -> Self {
+        Self::of_shared(Arc::new(origin), is_writable)
+    }
+
+    fn of_shared(origin: Arc<impl Loader + Store>, is_writable: bool) -> Self {
+        Self { store: is_writable.then(|| origin.clone() as Arc<dyn Store>), loader: Some(origin), ..Self::default() }
+    }
+
+    fn of_sql(origin: impl Loader + Store + SqlOrigin, is_writable: bool) -> Self {
         let origin = Arc::new(origin);
-        Self { store: is_writable.then(|| origin.clone() as Arc<dyn Store>), loader: Some(origin), changes: None }
+        Self { sql: Some(origin.clone()), ..Self::of_shared(origin, is_writable) }
     }
 
     pub(super) fn into_origin(self) -> OriginInterfaces {
-        let Self { loader, store, changes } = self;
+        let Self { loader, store, changes, .. } = self;
         OriginInterfaces { loader, store, changes: changes.map(|source| Arc::new(RenewedFeed(source)) as _) }
     }
 }
 
-/// Validates the statements of a PostgreSQL origin, if the database is reachable.
-pub(super) async fn check_statements(origin: &OriginConfig) -> Result<(), ConfigError> {
-    if let OriginConfig::Postgres(origin) = origin
-        && !PostgresOrigin::new(origin.settings())?.check().await?
-    {
-        tracing::warn!("a PostgreSQL origin can't be reached or is not ready: loads will fail until it is available");
-    }
-    Ok(())
+/// An origin whose database may reject its statements.
+pub(super) trait SqlOrigin: Send + Sync {
+    /// Returns a text that differs if any statement does.
+    fn statements(&self) -> String;
+
+    /// Validates the statements. Returns `false` if the database can't be asked.
+    fn check_statements(self: Arc<Self>) -> BoxFuture<'static, Result<bool, ConfigError>>;
 }
 
-/// Creates an origin without contacting a server.
+impl SqlOrigin for PostgresOrigin {
+    fn statements(&self) -> String {
+        self.all_statements()
+    }
+
+    fn check_statements(self: Arc<Self>) -> BoxFuture<'static, Result<bool, ConfigError>> {
+        Box::pin(async move { self.check().await })
+    }
+}
+
+impl SqlOrigin for SqliteOrigin {
+    fn statements(&self) -> String {
+        self.all_statements()
+    }
+
+    fn check_statements(self: Arc<Self>) -> BoxFuture<'static, Result<bool, ConfigError>> {
+        Box::pin(async move { spawn_blocking(move || self.check().map(|()| true)).await.unwrap_or(Ok(false)) })
+    }
+}
+
+/// Creates an origin without contacting a server, or checking its statements.
 pub(super) fn create_origin(origin: &OriginConfig) -> Result<OriginParts, ConfigError> {
     Ok(match origin {
         OriginConfig::None => OriginParts::default(),
         OriginConfig::Http(origin) => OriginParts::new(HttpOrigin::new(origin.settings())?, true),
         OriginConfig::Sqlite(origin) => {
-            let sqlite = SqliteOrigin::open(origin.settings())?;
+            let sqlite = SqliteOrigin::open_unchecked(origin.settings())?;
             let is_writable = sqlite.takes_writes();
-            OriginParts::new(sqlite, is_writable)
+            OriginParts::of_sql(sqlite, is_writable)
         }
         OriginConfig::Postgres(origin) => {
             let postgres = PostgresOrigin::new(origin.settings())?;
 
             let is_writable = postgres.takes_writes();
             let changes = origin.changes()?.map(|changes| Arc::new(changes) as Arc<dyn FeedSource>);
-            OriginParts { changes, ..OriginParts::new(postgres, is_writable) }
+            OriginParts { changes, ..OriginParts::of_sql(postgres, is_writable) }
         }
         OriginConfig::Directory(origin) => OriginParts::new(DirectoryOrigin::open(&origin.path)?, true),
         OriginConfig::Object(origin) => OriginParts::new(ObjectOrigin::open(origin.settings())?, true),
@@ -113,9 +143,11 @@ mod tests {
     async fn open_origin(table: &str) -> Result<OriginInterfaces, ConfigError> {
         let text = format!("[groups.users.origin]\n{table}");
         let config = Settings::parse(&text, &[]).unwrap_or_else(|mistakes| panic!("{mistakes}"));
-        let origin = &config.groups["users"].origin;
-        check_statements(origin).await?;
-        create_origin(origin).map(OriginParts::into_origin)
+        let origin = create_origin(&config.groups["users"].origin)?;
+        if let Some(sql) = origin.sql.clone() {
+            sql.check_statements().await?;
+        }
+        Ok(origin.into_origin())
     }
 
     #[tokio::test]

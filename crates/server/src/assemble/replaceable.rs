@@ -13,21 +13,26 @@ use larder::{
 };
 use parking_lot::RwLock;
 
-use super::{OriginInterfaces, origins::OriginParts};
+use super::{
+    OriginInterfaces,
+    origins::{OriginParts, SqlOrigin},
+};
 
 pub(super) struct ReplaceableOrigin {
     loader: Option<Arc<Replaceable<dyn Loader>>>,
     store: Option<Arc<Replaceable<dyn Store>>>,
     changes: Option<Arc<Replaceable<dyn FeedSource>>>,
+    pub(super) sql: Option<Arc<Replaceable<dyn SqlOrigin>>>,
 }
 
 impl ReplaceableOrigin {
-    pub(super) fn new(OriginParts { loader, store, changes }: OriginParts) -> Self {
+    pub(super) fn new(OriginParts { loader, store, changes, sql }: OriginParts) -> Self {
         let address = loader.as_ref().and_then(|loader| loader.address().map(Box::from));
         Self {
             loader: loader.map(|it| Replaceable::new(it, address)),
             store: store.map(|it| Replaceable::new(it, None)),
             changes: changes.map(|it| Replaceable::new(it, None)),
+            sql: sql.map(|it| Replaceable::new(it, None)),
         }
     }
 
@@ -37,18 +42,20 @@ impl ReplaceableOrigin {
             loader: self.loader.clone().map(|it| it as _),
             store: self.store.clone().map(|it| it as _),
             changes: self.changes.clone().map(|it| it as _),
+            sql: None,
         };
         parts.into_origin()
     }
 
-    pub(super) fn replace(&self, OriginParts { loader, store, changes }: OriginParts) {
+    pub(super) fn replace(&self, OriginParts { loader, store, changes, sql }: OriginParts) {
         self.loader.iter().zip(loader).for_each(|(it, new)| *it.current.write() = new);
         self.store.iter().zip(store).for_each(|(it, new)| *it.current.write() = new);
         self.changes.iter().zip(changes).for_each(|(it, new)| *it.current.write() = new);
+        self.sql.iter().zip(sql).for_each(|(it, new)| *it.current.write() = new);
     }
 }
 
-struct Replaceable<T: ?Sized> {
+pub(super) struct Replaceable<T: ?Sized> {
     current: RwLock<Arc<T>>,
     address: Option<Box<str>>,
 }
@@ -58,7 +65,7 @@ impl<T: ?Sized> Replaceable<T> {
         Arc::new(Self { current: RwLock::new(first), address })
     }
 
-    fn get(&self) -> Arc<T> {
+    pub(super) fn get(&self) -> Arc<T> {
         self.current.read().clone()
     }
 }

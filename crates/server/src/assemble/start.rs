@@ -6,7 +6,7 @@ use arc_swap::ArcSwap;
 use larder::{
     Node, NodeBuilder,
     core::Loader,
-    internal::{ServerSetup, SettingNames},
+    internal::{ServerSetup, SettingNames, StartCondition},
     origin::{
         behind::Behind,
         journal::{self, Journal, JournalConfig},
@@ -24,12 +24,13 @@ use tokio::{
 };
 
 use super::{
-    Addresses, ClusterClients, DaemonGroups, HostedOrigin, Listeners, ports::ClientPorts, redis, stranded_writes,
-    to_failure,
+    Addresses, ClusterClients, DaemonGroups, HostedOrigin, Listeners, known_queries::QueryFile, ports::ClientPorts,
+    redis, stranded_writes, to_failure,
 };
 use crate::{
     commands::Failure,
     config::{DATA_DIR, DiscoveryKind, LockBackendKind, PeerProtocol, SecretWatch, Settings, WriteMode},
+    console::query_condition,
     lock_expiry::LockExpiryFile,
     otlp::{OtlpClient, SharedOtlpClient, SpanExporter},
 };
@@ -59,6 +60,7 @@ pub(super) struct NodeFiles {
     /// The node's durable state, if the configuration needs any.
     pub(super) journal: Option<Journal>,
     pub(super) lock_expiry: Option<Arc<LockExpiryFile>>,
+    pub(super) queries: Arc<QueryFile>,
 }
 
 /// A node that has joined its cluster and opened its groups, but answers nobody yet.
@@ -108,8 +110,8 @@ impl<'a> Startup<'a> {
         let mut stopping = self.stopping.subscribe();
         let prepare = async {
             let files = NodeFiles::open(self.config, &self.name()).await?;
-            let origins = open_origins(self.config).await?;
-            let builder = self.builder(&files).await?;
+            let (origins, conditions) = open_origins(self.config, &files.queries).await?;
+            let builder = self.builder(&files).await?.start_conditions(conditions);
             Ok::<_, Failure>((files, origins, builder))
         };
         let (files, origins, builder) = tokio::select! {
@@ -219,9 +221,10 @@ impl<'a> Startup<'a> {
         if let Some(file) = &files.lock_expiry {
             node.core().limit_earlier_locks(file.earlier_locks_left());
         }
-        let groups = DaemonGroups::new(node.clone(), self.config, files.journal.clone(), behind);
+        let groups = DaemonGroups::new(node.clone(), self.config, files, behind);
         match self.start_services(&node, groups, origins, wrap_loader) {
             Ok(services) => {
+                save_queries(services.groups.clone()).await;
                 restore_groups(node.clone()).await;
                 Ok(Some((node, services)))
             }
@@ -251,6 +254,12 @@ impl<'a> Startup<'a> {
     }
 }
 
+async fn save_queries(groups: Arc<DaemonGroups>) {
+    if let Err(error) = spawn_blocking(move || groups.save_queries()).await {
+        tracing::error!(%error, "failed to save the queries");
+    }
+}
+
 /// Loads the saved entries. The probes are answered meanwhile, and no other request is.
 async fn restore_groups(node: Node) {
     if let Err(error) = spawn_blocking(move || node.snapshots().restore_all(node.core())).await {
@@ -263,18 +272,35 @@ impl NodeFiles {
         let journal = open_journal(config).await?;
         stranded_writes::check(config, journal.as_ref()).await?;
         let lock_expiry = open_lock_expiry_file(config, name)?.map(Arc::new);
-        Ok(Self { journal, lock_expiry })
+        Ok(Self { journal, lock_expiry, queries: Arc::new(QueryFile::open(config, name)) })
     }
 }
 
 /// Opens the origins of all groups, in the order of their names.
-async fn open_origins(config: &Settings) -> Result<Vec<HostedOrigin>, Failure> {
+///
+/// A rejected statement fails the start unless it has been in use. If the last run did not have it, a peer must, which
+/// is the condition that this returns for it.
+async fn open_origins(
+    config: &Settings,
+    last_run: &QueryFile,
+) -> Result<(Vec<HostedOrigin>, Vec<StartCondition>), Failure> {
+    let has_peers = config.cluster.discovery != DiscoveryKind::None;
     let mut origins = Vec::new();
+    let mut conditions = Vec::new();
     for name in config.groups.keys() {
-        HostedOrigin::check(config, name).await?;
-        origins.push(HostedOrigin::new(config, name)?);
+        let mut origin = HostedOrigin::new(config, name)?;
+        if let Err(error) = origin.check().await {
+            let failure = format!("groups.{name}.origin: {error}");
+            match origin.query_id.as_deref().filter(|_| error.is_about_statement()) {
+                Some(id) if last_run.contains(id) => {}
+                Some(id) if has_peers => conditions.push(query_condition(id, failure).map_err(to_failure)?),
+                _ => return Err(Failure::failed(failure)),
+            }
+            origin.rejection = Some(error);
+        }
+        origins.push(origin);
     }
-    Ok(origins)
+    Ok((origins, conditions))
 }
 
 /// Opens the journal in the data directory, if a group writes to its origin or the node manages locks.

@@ -55,6 +55,10 @@ impl Console {
                 self.empty_groups.lock().hear(notice);
                 encode(&())
             }
+            Question::HasQuery { id } => {
+                let groups = self.daemon.get().and_then(|daemon| daemon.groups.upgrade());
+                encode(&groups.is_some_and(|groups| groups.has_query(id)))
+            }
         }
     }
 

@@ -55,7 +55,7 @@ use self::{
     report::Question,
     samples::{PortStats, Samples},
 };
-pub(crate) use self::{page::PageFile, routes::ConsoleRoute};
+pub(crate) use self::{page::PageFile, report::query_condition, routes::ConsoleRoute};
 use crate::{assemble::DaemonGroups, certificates::OtherCertificates, proxy::ProxyCounters, reload::Reload};
 
 /// How often an unwatched node looks for problems and a new view, and checks whether a sample is due.

@@ -6,6 +6,7 @@
 use std::collections::HashSet;
 
 use bytes::Bytes;
+use larder::internal::StartCondition;
 use larder_core::{Error, ErrorKind, Excerpt, GROUPS_MAX, check_group_name, internal::Refusal};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use serde_json::Value;
@@ -49,6 +50,14 @@ pub(super) enum Question {
     DeadLetters { after: u64, len_max: usize },
     /// Says which groups have no values on the sender. The reply is null.
     EmptyGroups(EmptyGroupsNotice),
+    /// Asks whether a group of the node has the SQL statements with this ID. The sender has not started yet.
+    HasQuery { id: String },
+}
+
+/// Returns the condition that a running member has the SQL statements with this ID.
+pub(crate) fn query_condition(id: &str, failure: String) -> Result<StartCondition, Error> {
+    let question = encode(&Question::HasQuery { id: id.to_owned() })?;
+    Ok(StartCondition { question, reply: encode(&true)?, failure })
 }
 
 /// A node's description of itself.

@@ -59,8 +59,9 @@ impl LiveParts {
         let mut added = Vec::new();
         for (name, group) in &new.groups {
             if !old.groups.contains_key(name) && can_open(group, old, new, host.has_journal()) {
-                check_origin(new, name)?;
-                added.push((name, group, HostedOrigin::new(new, name)?));
+                let origin = HostedOrigin::new(new, name)?;
+                check_origin(&origin, name)?;
+                added.push((name, group, origin));
             }
         }
         host.close(&changed).map_err(|error| Failure::failed(error.to_string()))?;
@@ -76,6 +77,7 @@ impl LiveParts {
         });
         if !changed.is_empty() {
             api.serve_open_groups(&running.max_ages());
+            host.save_queries();
         }
         memory::capacity_warning(new).iter().for_each(|warning| tracing::warn!("{warning}"));
         memory::takeover_hint(new).iter().for_each(|hint| tracing::warn!("{hint}"));
@@ -103,7 +105,7 @@ fn can_open(group: &GroupSection, running: &Settings, new: &Settings, has_journa
 }
 
 /// Checks an origin on a runtime of its own, because a reload may block the daemon's.
-fn check_origin(config: &Settings, name: &str) -> Result<(), Failure> {
+fn check_origin(origin: &HostedOrigin, name: &str) -> Result<(), Failure> {
     let failed =
         |reason: &dyn std::fmt::Display| Failure::failed(format!("groups.{name}.origin can't be checked: {reason}"));
     let check = || {
@@ -111,7 +113,8 @@ fn check_origin(config: &Settings, name: &str) -> Result<(), Failure> {
             .enable_all()
             .build()
             .map_err(|error| failed(&error))?
-            .block_on(HostedOrigin::check(config, name))
+            .block_on(origin.check())
+            .map_err(|error| Failure::failed(format!("groups.{name}.origin: {error}")))
     };
     thread::scope(|scope| scope.spawn(check).join()).map_err(|_| failed(&"the check panicked"))?
 }

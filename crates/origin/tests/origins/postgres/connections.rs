@@ -143,3 +143,14 @@ async fn self_signed_certificate_of_the_manual_is_accepted_if_it_is_trusted_and_
         assert_eq!(loaded.is_ok(), is_accepted, "{host} {mode}: {loaded:?}");
     }
 }
+
+#[tokio::test]
+#[ignore = "needs postgres"]
+async fn origin_with_a_rejected_query_leaves_the_shared_connection_open() {
+    let server = PostgresServer::start();
+    let origin = |select| PostgresOrigin::new(PostgresConfig::new(server.url(), select)).unwrap();
+    let sound = origin("SELECT pg_backend_pid() + $1");
+    let before = load(&sound, "0").await.unwrap();
+    load(&origin("SELECT v FROM missing WHERE k = $1"), "0").await.unwrap_err();
+    assert_eq!(load(&sound, "0").await.unwrap(), before);
+}

@@ -107,6 +107,7 @@ impl NodeChecks {
         check.etcd_quota(daemon);
         let mut other_letters = console.journal.as_ref().map_or(0, |journal| journal.stats().held.dead_letters);
         for group in node.groups() {
+            check.query(&group, daemon);
             check.requests(&group);
             check.feed(&group);
             check.invalidations(&group);
@@ -342,6 +343,12 @@ impl NodeCheck<'_> {
         for (group, details) in due {
             let topic = FindingTopic { group, ..FindingKind::Certificate.of_member(console.node().name()) };
             self.found(topic, details.len() as u64, Some(details.join("; ")));
+        }
+    }
+
+    fn query(&mut self, group: &Group, daemon: &DaemonParts) {
+        if let Some(error) = daemon.groups.upgrade().and_then(|groups| groups.rejection(group.name())) {
+            self.found(FindingKind::RejectedQuery.of_group(group), 1, Some(error.to_string()));
         }
     }
 

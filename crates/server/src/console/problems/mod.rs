@@ -38,6 +38,7 @@ pub(super) enum FindingKind {
     NotReady,
     Locks,
     Fences,
+    RejectedQuery,
     Origin,
     Upstream,
     NotFollowed,
@@ -70,7 +71,7 @@ impl FindingKind {
     /// Each kind with its label in the metrics and its alert. A doubtful setting is no reason for an alert, nor is
     /// a wait that ends by itself. A purge fails because of a setting, and an invalidation waits for a member that has its
     /// own alert. etcd and Consul have their own alerts.
-    const KNOWN: [(Self, &str, &str); 35] = [
+    const KNOWN: [(Self, &str, &str); 36] = [
         (Self::Clock, "clock", ""),
         (Self::Registry, "registry", ""),
         (Self::EtcdQuota, "etcd_quota", ""),
@@ -85,6 +86,7 @@ impl FindingKind {
         (Self::NotReady, "not_ready", "LarderNodeNotReady"),
         (Self::Locks, "locks", ""),
         (Self::Fences, "fences", ""),
+        (Self::RejectedQuery, "rejected_query", ""),
         (Self::Origin, "origin", "LarderOriginErrors"),
         (Self::Upstream, "upstream", "LarderUpstreamErrors"),
         (Self::NotFollowed, "not_followed", "LarderQueryNotFollowed"),
@@ -121,6 +123,9 @@ impl FindingKind {
         }
         if self == Self::MissedChanges {
             return format!("{MANUAL}/origins/sql.md#following-changes");
+        }
+        if self == Self::RejectedQuery {
+            return format!("{MANUAL}/operating/runbook.md#a-migration-has-broken-a-query");
         }
         if self == Self::Spellings {
             return format!("{MANUAL}/origins/sql.md#keys-and-their-spellings");
@@ -201,6 +206,9 @@ impl FindingKind {
             Self::Locks => "Wait, and let clients retry. Restarting nodes can only prolong the wait.",
             Self::Fences => {
                 "The nodes raise the fences themselves, so keep one running until a lock is granted. Check the jobs that held locks: they may have run twice. This notice ends after 10 minutes."
+            }
+            Self::RejectedQuery => {
+                "Undo the migration, or correct the group's statements and restart the nodes in turn. The other groups are not affected."
             }
             Self::Origin => {
                 "Check the origin, and the group's settings for it. Don't restart nodes: they hold the cache."
@@ -326,6 +334,7 @@ impl Finding {
                 format!("Cluster locks are refused in {} until earlier locks have expired", counted("slot"))
             }
             FindingKind::Fences => "The lock service has lost data, as when it is restored or replaced".to_owned(),
+            FindingKind::RejectedQuery => format!("A query of {name} no longer fits its database"),
             FindingKind::Origin => format!("The origin of {name} has failed {}", counted("request")),
             FindingKind::Upstream => format!("The proxy's upstream has failed {}", counted("request")),
             FindingKind::NotFollowed => {
@@ -470,6 +479,7 @@ mod tests {
                                 | FindingKind::BufferFiles
                                 | FindingKind::Sharding
                                 | FindingKind::Spellings
+                                | FindingKind::RejectedQuery
                                 | FindingKind::MissedChanges
                                 | FindingKind::RedirectLoop
                                 | FindingKind::Unsupported

@@ -8,6 +8,7 @@ mod memory;
 mod probes;
 mod quorum;
 mod reachability;
+mod rejected_queries;
 pub(super) mod reload;
 pub(super) mod secrets;
 mod stored_files;
