@@ -4,11 +4,11 @@ use std::path::PathBuf;
 
 use clap::Args;
 use larder::{
-    core::LoadError,
+    core::{Excerpt, LoadError},
     origin::{Explanation, PostgresOrigin},
 };
 
-use super::{Failure, print, run_single_threaded};
+use super::{Failure, escaped, print, run_single_threaded};
 use crate::{
     cli::parsers::path_parser,
     config::{OriginConfig, Override, PostgresOriginConfig, Settings},
@@ -34,34 +34,38 @@ pub(crate) struct ExplainArgs {
 pub(crate) fn run(args: &ExplainArgs) -> Result<(), Failure> {
     let path = Some(args.config.as_path());
     let config = Settings::load(path, &args.set).map_err(|errors| Failure::invalid_config(path, &errors))?;
-    let origins = chosen_origins(&config, &args.groups)?;
-    let (mut explained, mut failures) = (Vec::new(), Vec::new());
-    for (name, origin) in origins {
+    let mut explained = Vec::new();
+    let mut failures = Vec::new();
+    for (name, origin) in chosen_origins(&config, &args.groups)? {
         match run_single_threaded(async { Ok(explain(origin).await) })? {
-            Ok(explanation) => explained.push((name, explanation)),
-            Err(error) => failures.push(format!("groups.{name}.origin: {error}")),
+            Ok(explanation) => explained.extend(explanation.map(|explanation| (name, explanation))),
+            Err(error) => failures.push(format!("groups.{name}.origin: {}", Excerpt(error))),
         }
     }
+    if explained.is_empty() && failures.is_empty() {
+        return Err(Failure::failed("no group follows its query: set follow = true on a PostgreSQL origin"));
+    }
+    let different_databases = explained.windows(2).find(|pair| !pair[0].1.has_same_database(&pair[1].1));
     if !args.sql {
         let sections = Vec::from_iter(explained.iter().map(|(name, explanation)| format!("[{name}]\n{explanation}")));
-        print(sections.join("\n").as_bytes())?;
-    } else if failures.is_empty() {
-        if let Some([(one, _), (other, _)]) = explained.windows(2).find(|pair| !pair[0].1.has_same_database(&pair[1].1))
-        {
-            let message = format!("{one} and {other} read different databases: choose the groups of one with --group");
-            return Err(Failure::usage(message));
-        }
+        // The names come from the database, and a file is read at a terminal later.
+        print(escaped(sections.join("\n").as_bytes()).as_bytes())?;
+    } else if let Some([(one, _), (other, _)]) = different_databases {
+        failures.push(format!("{one} and {other} read different databases: choose the groups of one with --group"));
+        return Err(Failure::usage(failures.join("\n")));
+    } else if !explained.is_empty() {
         print(Explanation::setup_sql(explained.iter().map(|(_, explanation)| explanation)).as_bytes())?;
     }
     if failures.is_empty() { Ok(()) } else { Err(Failure::failed(failures.join("\n"))) }
 }
 
+/// Returns the groups in `names`, which must be followed, or all PostgreSQL groups if there are no names.
 fn chosen_origins<'config>(
     config: &'config Settings,
     names: &[String],
 ) -> Result<Vec<(&'config String, &'config PostgresOriginConfig)>, Failure> {
     let origins = config.groups.iter().filter_map(|(name, group)| match &group.origin {
-        OriginConfig::Postgres(origin) if origin.follow && (names.is_empty() || names.contains(name)) => {
+        OriginConfig::Postgres(origin) if names.is_empty() || (origin.follow && names.contains(name)) => {
             Some((name, origin))
         }
         _ => None,
@@ -70,12 +74,19 @@ fn chosen_origins<'config>(
     if let Some(name) = names.iter().find(|name| !origins.iter().any(|(known, _)| known == name)) {
         return Err(Failure::usage(format!("{name} is no group with follow = true: check --group")));
     }
-    if origins.is_empty() {
-        return Err(Failure::failed("no group follows its query: set follow = true on a PostgreSQL origin"));
-    }
     Ok(origins)
 }
 
-async fn explain(origin: &PostgresOriginConfig) -> Result<Explanation, LoadError> {
-    PostgresOrigin::new(origin.settings())?.explain().await
+/// A query that is not followed has no explanation, and fails only if its database rejects it.
+async fn explain(config: &PostgresOriginConfig) -> Result<Option<Explanation>, LoadError> {
+    let origin = PostgresOrigin::new(config.settings());
+    if config.follow {
+        return origin?.explain().await.map(Some);
+    }
+    // The administrator's machine may lack the certificates or the login for that database.
+    let Ok(origin) = origin else { return Ok(None) };
+    match origin.check().await {
+        Err(error) if error.is_about_statement() => Err(error.into()),
+        Ok(_) | Err(_) => Ok(None),
+    }
 }

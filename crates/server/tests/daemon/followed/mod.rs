@@ -1,5 +1,6 @@
 //! Three daemons follow a query while a real PostgreSQL is written to.
 
+mod explain;
 mod faults;
 
 use std::time::Duration;
