@@ -32,7 +32,7 @@ pub use crate::{
         change_feed::{FeedServer, MOVE_TIME_MAX},
         loader::KeySpelling,
         origin_store::Applied,
-        query_feed::{CONFIRMATION_INTERVAL, FeedEvent, QueryFeed, QuerySubscription},
+        query_feed::{CONFIRMATION_INTERVAL, FeedEvent, QueryFeed, QueryHazard, QuerySubscription},
         transport::LinkStatus,
     },
     store::{

@@ -7,6 +7,12 @@ use parking_lot::Mutex;
 /// Has one value for each key, for as long as anyone else holds it.
 pub(crate) struct SharedByKey<K, V>(Mutex<Vec<(K, Weak<V>)>>);
 
+impl<K: PartialEq, V: Default> Default for SharedByKey<K, V> {
+    fn default() -> Self {
+        Self::new()
+    }
+}
+
 impl<K: PartialEq, V: Default> SharedByKey<K, V> {
     pub(crate) const fn new() -> Self {
         Self(Mutex::new(Vec::new()))

@@ -19,7 +19,7 @@ use crate::{
     origin::{BreakerVerdict, CallPermit, LoadContext, LoadPermit, Origin, OriginCall, OriginLimits, OriginValue},
     ports::{loader::KeySpelling, origin_store::Applied, query_feed::QueryFeed},
     stats::OriginStats,
-    store::TagList,
+    store::{Mark, TagList},
     support::CRC_64,
     trace::{SpanHandle, within},
 };
@@ -151,6 +151,7 @@ impl OriginCalls {
         let Some(origin) = self.get() else { return Ok(OriginValue { value: None, ttl: None }) };
         let limits = self.cache.config().origin_limits();
         let context = self.context(&limits, &self.cache.stats().origin_load);
+        self.announce_load();
         let loaded = origin.load(permit, key, self.value_to_revalidate(key), context).await?;
         Ok(self.limit_lifetime(origin, loaded))
     }
@@ -169,8 +170,15 @@ impl OriginCalls {
                 let limits = self.cache.config().origin_limits();
                 let context = self.context(&limits, &self.cache.stats().origin_load_many);
                 let limit = |loaded| self.limit_lifetime(origin, loaded);
+                self.announce_load();
                 origin.load_many(permit, keys, context, |place, loaded| deliver(place, loaded.map(limit))).await;
             }
+        }
+    }
+
+    fn announce_load(&self) {
+        if let Some(feed) = self.query_feed() {
+            feed.begin_load(self.cache.store().mark(Mark::All).to_bits());
         }
     }
 
@@ -202,6 +210,7 @@ impl OriginCalls {
         let deadline = now + deadline.min(write.deadline).saturating_duration_since(now) / 2;
         let limits = self.cache.config().origin_limits();
         let context = self.context(&limits, &self.cache.stats().origin_load);
+        self.announce_load();
         let loaded = Box::pin(origin.read_back(&write.key, permit, deadline, context)).await;
         let merged = loaded.and_then(|loaded| self.merge_put(put, *ttl, self.limit_lifetime(origin, loaded)));
         merged.unwrap_or(WriteOp::Invalidate { ends_guard: false })

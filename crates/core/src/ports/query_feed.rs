@@ -26,6 +26,17 @@ pub enum FeedEvent {
     },
     /// Every commit from before this time has been reported.
     Current(Instant),
+    /// Replaces the hazards that were reported before.
+    Hazards(Vec<QueryHazard>),
+}
+
+/// What an operator has to cure although the query is followed. Each has its cause and its remedy.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum QueryHazard {
+    /// The database refuses the application's updates of a table that the query reads.
+    UpdatesRefused(String),
+    /// The database hides all rows of such a table from the loader.
+    RowsHidden(String),
 }
 
 /// A live subscription to the changes that affect one query.
@@ -53,4 +64,8 @@ pub trait QueryFeed: Send + Sync + 'static {
     /// Names the [server](QuerySubscription::server) whose changes are followed. The loader must not let a value from
     /// another one be cached.
     fn cache_only_from(&self, server: u64);
+
+    /// Is called before each load, with a number that rises whenever the whole group is invalidated. The loader must not
+    /// rely on what it knew of the origin in an earlier generation, because a migration may have been the cause.
+    fn begin_load(&self, generation: u64);
 }

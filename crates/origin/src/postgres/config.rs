@@ -103,7 +103,7 @@ impl PostgresConfig {
         self
     }
 
-    /// Keeps the group's values current by following the server's logical replication. An administrator first runs the
+    /// Keeps the group's values current by following the server's logical replication. The owner of the tables first runs the
     /// statements of [`PostgresOrigin::explain`](super::PostgresOrigin::explain). While the query is not followed, every
     /// get goes to the database.
     #[must_use]

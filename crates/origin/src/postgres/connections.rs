@@ -60,7 +60,7 @@ pub(super) struct SharedConnections {
 struct IdleConnections {
     /// Each with the time since which it has been idle. The most recently used one is last.
     stack: Vec<(Arc<RawConnection>, Instant)>,
-    /// When the connection of the latest renewal was opened. Older ones are not used again.
+    /// Connections that were opened before this time are not used again.
     renewed_at: Option<Instant>,
 }
 
@@ -72,12 +72,14 @@ pub(super) struct RawConnection {
     /// The statements of the origins that have used it, by the IDs of their shares.
     pub(super) prepared: Mutex<HashMap<u64, Arc<PreparedStatements>>>,
     pub(super) session_id: AtomicU64,
+    /// None of the session's plans is older than this.
+    pub(super) refreshed_at: Mutex<Instant>,
     /// The server's address, needed for cancel requests.
     address: Config,
     /// The role for which the server was chosen.
     role: ServerRole,
     driver: AbortHandle,
-    opened_at: Instant,
+    pub(super) opened_at: Instant,
     pinged_at: Mutex<Instant>,
     is_retired: AtomicBool,
 }
@@ -98,10 +100,15 @@ impl SharedConnections {
 
     /// Keeps `connection`, and closes all older ones as soon as they are idle.
     pub(super) fn replace_with(&self, connection: Arc<RawConnection>) {
+        self.retire_from_before(connection.opened_at);
+        self.put_back(connection);
+    }
+
+    /// Closes the connections that were opened before `time`, as soon as they are idle.
+    pub(super) fn retire_from_before(&self, time: Instant) {
         let mut idle = self.idle.lock();
-        idle.stack.drain(..).for_each(|(old, _)| old.retire());
-        idle.renewed_at = Some(connection.opened_at);
-        idle.stack.push((connection, Instant::now()));
+        idle.renewed_at = idle.renewed_at.max(Some(time));
+        idle.stack.extract_if(.., |(connection, _)| connection.opened_at < time).for_each(|(old, _)| old.retire());
     }
 
     /// Takes a live idle connection, discarding dead ones.
@@ -149,6 +156,7 @@ impl RawConnection {
             is_session: AtomicBool::new(false),
             prepared: Mutex::default(),
             session_id: AtomicU64::default(),
+            refreshed_at: Mutex::new(opened_at),
             address,
             role,
             driver,

@@ -186,7 +186,7 @@ impl PostgresOrigin {
         Ok(true)
     }
 
-    /// Asks the database how `select` would be followed, and what an administrator must set up. This changes nothing.
+    /// Asks the database how `select` would be followed, and what must be set up for that. This changes nothing.
     ///
     /// # Errors
     ///
@@ -210,10 +210,17 @@ impl PostgresOrigin {
         }
     }
 
+    async fn acquire_for_load(&self) -> Result<PooledConnection, ConnectError> {
+        match &self.follower {
+            Some(follower) => follower.acquire().await,
+            None => self.pool.acquire(Purpose::Load).await,
+        }
+    }
+
     /// Returns a connection that has run a query, and what is needed to turn the query's rows into results.
     async fn finish_load(&self, connection: PooledConnection, error: Option<&tokio_postgres::Error>) -> LoadEnd<'_> {
         let is_cacheable = match &self.follower {
-            Some(follower) if error.is_none() => follower.hears_of_changes_at(&connection).await,
+            Some(follower) if error.is_none() => follower.is_followed_at(&connection).await,
             _ => true,
         };
         connection.release_after(error);
@@ -248,7 +255,7 @@ impl std::fmt::Debug for PostgresOrigin {
 impl Loader for PostgresOrigin {
     fn load(&self, request: LoadRequest) -> BoxFuture<'_, Result<Loaded, LoadError>> {
         Box::pin(async move {
-            let mut connection = self.pool.acquire(Purpose::Load).await.map_err(Error::from)?;
+            let mut connection = self.acquire_for_load().await.map_err(Error::from)?;
             refresh_types_for_keys(&mut connection, &[&request.key]).await?;
             let mut found = select_one(&connection, &request.key, request.value_len_max).await;
             if let Err(error) = &found
@@ -322,7 +329,7 @@ impl Loader for PostgresOrigin {
         requests: Vec<LoadRequest>,
     ) -> BoxFuture<'_, Result<Vec<Result<Loaded, LoadError>>, LoadError>> {
         Box::pin(async move {
-            let mut connection = self.pool.acquire(Purpose::Load).await.map_err(Error::from)?;
+            let mut connection = self.acquire_for_load().await.map_err(Error::from)?;
             let keys: Vec<&Key> = requests.iter().map(|request| &request.key).collect();
             refresh_types_for_keys(&mut connection, &keys).await?;
             let mut found = select_all(&connection, &keys).await;

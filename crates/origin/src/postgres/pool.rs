@@ -98,6 +98,15 @@ impl PostgresPool {
         &self.0.pattern
     }
 
+    pub(super) fn servers(&self) -> &PostgresServers {
+        &self.0.servers
+    }
+
+    /// Makes the next loads connect anew, unless they find a connection from `time` or later.
+    pub(super) fn retire_connections_from_before(&self, time: Instant) {
+        self.0.shared.retire_from_before(time);
+    }
+
     /// Learns the [types of the keys](Self::key_types), unless it has lately. If that fails, the former ones stay.
     pub(super) async fn learn_key_type(&self) {
         let mut next_attempt = self.0.learning.lock().await;
@@ -353,6 +362,15 @@ impl PooledConnection {
     /// Holds the ID of the connection's server and settings once a load has asked for it, and zero before.
     pub(super) fn session_id(&self) -> &AtomicU64 {
         &self.connection.raw.session_id
+    }
+
+    pub(super) fn opened_at(&self) -> Instant {
+        self.connection.raw.opened_at
+    }
+
+    /// Holds the time at which the session's plans were last discarded.
+    pub(super) fn refreshed_at(&self) -> &Mutex<Instant> {
+        &self.connection.raw.refreshed_at
     }
 
     /// Prepares the statements again and returns true on success. Call this after a [stale statement

@@ -169,6 +169,7 @@ impl FeedFollower<'_> {
                 query.confirmations.add(as_of);
             }
             (FeedEvent::Current(_), _) => {}
+            (FeedEvent::Hazards(hazards), _) => *self.state.hazards.lock() = hazards,
         }
     }
 

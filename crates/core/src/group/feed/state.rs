@@ -23,7 +23,10 @@ use crate::{
     group::{cache::LocalCache, invalidation::InvalidationPath, parts::GroupParts},
     message::{FeedStatus, call},
     placement::Slot,
-    ports::change_feed::{FeedServer, SILENCE_MAX},
+    ports::{
+        change_feed::{FeedServer, SILENCE_MAX},
+        query_feed::QueryHazard,
+    },
     support::spawn_blocking,
 };
 
@@ -62,6 +65,7 @@ pub(super) struct FollowerState {
     pub(super) former_server: Mutex<Option<u64>>,
     /// The feed's latest [blind spot](crate::changes::ChangeFeed::blind_spot).
     pub(super) blind_spot: Mutex<Option<String>>,
+    pub(super) hazards: Mutex<Vec<QueryHazard>>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Default)]
@@ -132,6 +136,12 @@ impl FeedState {
 
     pub(crate) fn blind_spot(&self) -> Option<String> {
         self.follower().filter(|follower| *follower.phase.lock() == FeedPhase::Current)?.blind_spot.lock().clone()
+    }
+
+    /// Only a listener knows these.
+    pub(crate) fn hazards(&self) -> Vec<QueryHazard> {
+        let listener = self.follower().filter(|follower| *follower.phase.lock() == FeedPhase::Current);
+        listener.map(|listener| listener.hazards.lock().clone()).unwrap_or_default()
     }
 
     pub(super) fn query_id(&self) -> Option<u64> {

@@ -11,6 +11,7 @@ use crate::{
     },
     origin::Origin,
     placement::SlotSet,
+    ports::query_feed::QueryHazard,
     stats::{Counter, Failures, GroupStats},
     store::StoreStats,
 };
@@ -119,6 +120,12 @@ impl Group {
     #[must_use]
     pub fn feed_blind_spot(&self) -> Option<String> {
         self.0.paths.feed.blind_spot()
+    }
+
+    /// Returns what is wrong with the tables of the query that this node listens to.
+    #[must_use]
+    pub fn query_hazards(&self) -> Vec<QueryHazard> {
+        self.0.paths.feed.hazards()
     }
 
     /// Returns `None` unless the group has a feed.

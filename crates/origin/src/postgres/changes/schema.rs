@@ -64,7 +64,7 @@ impl SchemaGuard {
         let client = &connection.client;
         connection.begin_inspection().await?;
         let fingerprinter = Fingerprinter::of_definitions(client).await?;
-        let watch = CatalogWatch::of(client, &connection.read_tree(&self.select).await?.1).await?;
+        let watch = CatalogWatch::of(client, &connection.read_tree(&self.select).await?.1, None).await?;
         let rows = client.query_typed(TRIGGERS, &[(&Vec::from_iter(&watch.relations), Type::OID_ARRAY)]).await?;
         let tables = rows.iter().map(|row| Ok((row.try_get(0)?, row.try_get(1)?)));
         self.note_triggers(tables.collect::<Result<_, Error>>()?);

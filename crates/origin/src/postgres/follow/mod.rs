@@ -6,31 +6,36 @@
 //! | `rules/` | derives from the query's plan which keys a changed row can affect, without a server |
 //! | `stream/` | reads the changes of a database, and applies the rules of each of its queries |
 //! | `server.rs` | opens direct connections, and checks that the server allows all this |
-//! | `explain.rs` | describes the rules, and writes the statements that an administrator runs |
+//! | `probe.rs` | notices that a URL has come to lead to another server |
+//! | `loads.rs` | keeps loads on the server, and on the schema, that are followed |
+//! | `explain.rs` | describes the rules |
+//! | `setup.rs` | writes the statements that publish the tables |
 //!
 //! `docs/internals/following.md` explains why no change is missed.
 
 mod analysis;
 mod explain;
+mod loads;
+mod probe;
 mod rules;
 mod server;
+mod setup;
 mod stream;
 
-use std::sync::{
-    Arc,
-    atomic::{AtomicU64, Ordering::Relaxed},
-};
+use std::sync::Arc;
 
 use futures_util::{FutureExt, StreamExt, TryStreamExt, future::BoxFuture};
 use larder_core::{
     Excerpt, LoadError,
     internal::{QueryFeed, QuerySubscription},
 };
+use tokio::time::{Instant, sleep_until};
 
 pub use self::explain::Explanation;
 use self::{
     analysis::{ANALYSIS_TIME_MAX, Analyser},
-    server::session_id,
+    loads::LoadGuard,
+    probe::UrlProbe,
     stream::{DatabaseFeed, moved_error},
 };
 use super::{
@@ -75,8 +80,15 @@ pub(super) struct QueryFollower {
     analyser: Arc<Analyser>,
     feed: Arc<DatabaseFeed>,
     database: String,
-    /// The [session](session_id) for which the query is followed, or zero before it has been.
-    followed_session: AtomicU64,
+    probes: Arc<Probes>,
+    loads: LoadGuard,
+}
+
+/// Watches where `url` and `listen_url` lead. If they are the same, so are their probes.
+struct Probes {
+    analyser: Arc<Analyser>,
+    of_loads: Arc<UrlProbe>,
+    of_stream: Arc<UrlProbe>,
 }
 
 impl QueryFollower {
@@ -86,9 +98,13 @@ impl QueryFollower {
         let name = target.hosts.first().and_then(|login| login.get_dbname()).unwrap_or_default();
         let database = format!("{}/{name}", servers::identify(&target));
         let feed = DatabaseFeed::of(&target, config.ca_file.as_deref());
+        let of_loads = feed.probes.get(config.parse()?.0);
+        let of_stream = feed.probes.get(target.clone());
         let servers = PostgresServers::new(target, tls);
         let analyser = Analyser::new(servers, pool.clone(), config.sql.select.clone(), feed.analysis_turns.clone());
-        Ok(Self { analyser: Arc::new(analyser), feed, database, followed_session: AtomicU64::default() })
+        let analyser = Arc::new(analyser);
+        let probes = Arc::new(Probes { analyser: analyser.clone(), of_loads, of_stream });
+        Ok(Self { analyser, feed, database, probes, loads: LoadGuard::new(pool.clone()) })
     }
 
     /// Fails if the query is known to be one that can't be followed.
@@ -105,16 +121,14 @@ impl QueryFollower {
         Ok(Explanation::new(&*analysis.query.clone()?, &analysis.server, self.analyser.pattern()))
     }
 
-    /// Returns `false` if a load's connection has another server or other settings than are followed, as just after a move.
-    pub(super) async fn hears_of_changes_at(&self, connection: &PooledConnection) -> bool {
-        let followed = self.followed_session.load(Relaxed);
-        if followed == 0 || connection.session_id().load(Relaxed) == followed {
-            return true;
-        }
-        // Behind a pooler, the same connection may lead to another server by now.
-        let Ok(id) = session_id(connection.client()).await else { return false };
-        connection.session_id().store(id, Relaxed);
-        id == followed
+    /// Returns a connection for a load.
+    pub(super) async fn acquire(&self) -> Result<PooledConnection, ConnectError> {
+        self.loads.acquire().await
+    }
+
+    /// Returns whether a value that was loaded on this connection may be cached.
+    pub(super) async fn is_followed_at(&self, connection: &PooledConnection) -> bool {
+        self.loads.is_followed_at(connection).await
     }
 }
 
@@ -130,18 +144,50 @@ impl QueryFeed for QueryFollower {
     fn subscribe(&self) -> BoxFuture<'_, Result<QuerySubscription, LoadError>> {
         Box::pin(async {
             let analysis = self.analyser.analyse(ANALYSIS_TIME_MAX).await?;
-            let (server, analyser) = (analysis.session, self.analyser.clone());
+            let (session, server) = (analysis.session, analysis.server.id);
+            self.probes.check(server).await?;
             let mut events = self.feed.subscribe(self.analyser.clone(), analysis)?;
             // The first event shows that the stream serves this query. It covers only commits that are visible already.
             events.recv().await.ok_or("the feed has ended")??;
             let events = futures_util::stream::poll_fn(move |context| events.poll_recv(context));
-            let change = async move { analyser.wait_for_other_session(server).await }.map(|()| Err(moved_error()));
+            let change = self.probes.clone().wait_for_move(server, session).map(Err);
             let events = futures_util::stream::select(events, change.into_stream()).err_into().boxed();
-            Ok(QuerySubscription { events, server, hasten: self.feed.hasten.clone() })
+            Ok(QuerySubscription { events, server: session, hasten: self.feed.hasten.clone() })
         })
     }
 
     fn cache_only_from(&self, server: u64) {
-        self.followed_session.store(server, Relaxed);
+        self.loads.follow_session(server);
+    }
+
+    fn begin_load(&self, generation: u64) {
+        self.loads.enter_generation(generation);
+    }
+}
+
+impl Probes {
+    /// Fails unless both URLs lead to `server`. Returns when to check again.
+    async fn check(&self, server: u64) -> Result<Instant, FollowError> {
+        let Analyser { servers, pool, .. } = &*self.analyser;
+        let began = Instant::now();
+        // Otherwise the next analysis would find the former server through the pool's connections.
+        let retire = |_: &FollowError| pool.retire_connections_from_before(began);
+        let next_at = self.of_loads.check(pool.servers(), server).await.inspect_err(retire)?;
+        Ok(next_at.min(self.of_stream.check(servers, server).await?))
+    }
+
+    async fn wait_for_move(self: Arc<Self>, server: u64, session: u64) -> FollowError {
+        let other_server = async {
+            loop {
+                match self.check(server).await {
+                    Ok(next_at) => sleep_until(next_at).await,
+                    Err(error) => break error,
+                }
+            }
+        };
+        tokio::select! {
+            error = other_server => error,
+            () = self.analyser.wait_for_other_session(session) => moved_error(),
+        }
     }
 }

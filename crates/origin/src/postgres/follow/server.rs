@@ -9,7 +9,7 @@ use tokio_postgres::{Client, Config, Error};
 use super::FollowError;
 use crate::postgres::{
     pool::{ConnectError, connect_error},
-    pooler::{is_direct_connection, query_text},
+    pooler::is_direct_connection,
     role::ServerRole,
     servers::{Opened, PostgresServers},
     watch::FeedConnection,
@@ -19,7 +19,7 @@ use crate::postgres::{
 pub(super) const STREAM_NAME: &str = "larder_follow";
 
 /// The major versions whose trees and plans are known.
-const VERSIONS: RangeInclusive<i32> = 15..=18;
+const VERSIONS: RangeInclusive<i32> = 15..=19;
 
 /// Tells a database, and one run of its server, from all others.
 pub(super) const SERVER_ID: &str =
@@ -30,8 +30,18 @@ pub(super) const SERVER_ID: &str =
 pub(super) const SESSION_HASH: &str = "SELECT hashtextextended(string_agg(current_setting(name), ' ' ORDER BY name), 0)
     FROM unnest('{search_path, TimeZone, DateStyle, IntervalStyle, default_text_search_config}'::text[]) AS name";
 
+/// Whether the server or the database has been made read-only, as a primary is when a standby replaces it. It does not
+/// count if only Larder's role or URL asks for that.
+pub(super) const IS_READ_ONLY: &str = "
+    CASE WHEN current_setting('default_transaction_read_only')::bool THEN (
+        SELECT source NOT IN ('user', 'database user', 'client') FROM pg_settings WHERE name = 'default_transaction_read_only'
+    ) ELSE false END";
+
+/// Since this version, a server with `wal_level = replica` turns logical decoding on for as long as a slot needs it.
+const FIRST_VERSION_WITH_DYNAMIC_WAL_LEVEL: i32 = 19;
+
 const SETTINGS: &str = "
-    SELECT current_setting('server_version_num')::int / 10000, current_setting('wal_level') = 'logical',
+    SELECT current_setting('server_version_num')::int / 10000, current_setting('wal_level'),
         current_setting('synchronous_standby_names'), session_user::text, current_database()::text, pg_backend_pid(),
         EXISTS (SELECT FROM pg_roles WHERE rolname = session_user AND (rolsuper OR rolreplication)
             OR rolname = 'rds_replication' AND pg_has_role(oid, 'MEMBER'))";
@@ -53,8 +63,9 @@ pub(super) struct ServerState {
     /// Whether the user seems to have the privilege. Hosting providers may grant it in other ways.
     pub(super) may_replicate: bool,
     version: i32,
-    has_logical_wal: bool,
+    wal_level: String,
     standby_names: String,
+    is_read_only: bool,
 }
 
 impl DirectConnection {
@@ -77,8 +88,9 @@ impl DirectConnection {
         let direct = servers.connect_to_any(|address, role| open_at(address, role).boxed()).await?;
         let (version, first, last) = (direct.server.version, VERSIONS.start(), VERSIONS.end());
         if !VERSIONS.contains(&version) {
-            let message =
-                format!("follow needs PostgreSQL {first} to {last}, but this is {version}: use listen instead");
+            let message = format!(
+                "follow needs PostgreSQL {first} to {last}, but the server has version {version}: use listen instead"
+            );
             return Err(FollowError::Unavailable(message));
         }
         Ok(direct)
@@ -91,30 +103,33 @@ impl DirectConnection {
 
 impl ServerState {
     async fn read(client: &Client) -> Result<Self, Error> {
-        let row = client.query_typed_one(SETTINGS, &[]).await?;
+        let row = client.query_typed_one(&format!("{SETTINGS}, {IS_READ_ONLY}"), &[]).await?;
         Ok(Self {
             id: server_id(client).await?,
             version: row.try_get(0)?,
-            has_logical_wal: row.try_get(1)?,
+            wal_level: row.try_get(1)?,
             standby_names: row.try_get(2)?,
             user: row.try_get(3)?,
             database: row.try_get(4)?,
             process: row.try_get(5)?,
             may_replicate: row.try_get(6)?,
+            is_read_only: row.try_get(7)?,
         })
     }
 
     /// Fails if the server's settings rule out a stream.
     pub(super) fn check(&self) -> Result<(), FollowError> {
-        if !self.has_logical_wal {
+        let is_dynamic = self.wal_level == "replica" && self.version >= FIRST_VERSION_WITH_DYNAMIC_WAL_LEVEL;
+        if self.wal_level != "logical" && !is_dynamic {
             let message = "the server lacks logical replication: set wal_level = logical, and restart it";
             return Err(FollowError::Unavailable(message.to_owned()));
         }
-        check_standby_names(&self.standby_names)
+        check_standby_names(&self.standby_names)?;
+        if self.is_read_only { Err(read_only_error()) } else { Ok(()) }
     }
 }
 
-async fn server_id(client: &Client) -> Result<u64, Error> {
+pub(super) async fn server_id(client: &Client) -> Result<u64, Error> {
     client.query_typed_one(SERVER_ID, &[]).await?.try_get(0).map(i64::cast_unsigned)
 }
 
@@ -124,11 +139,21 @@ pub(super) async fn session_id(client: &Client) -> Result<u64, Error> {
     row.try_get(0).map(i64::cast_unsigned)
 }
 
-/// Fails if the stream would count as a synchronous standby, and so confirm commits in place of the real one.
-pub(super) async fn check_standbys(client: &Client) -> Result<(), FollowError> {
-    check_standby_names(&query_text(client, "SHOW synchronous_standby_names").await?.unwrap_or_default())
+/// Checks the settings that can change while the server runs.
+pub(super) async fn check_settings(client: &Client) -> Result<(), FollowError> {
+    let sql = format!("SELECT current_setting('synchronous_standby_names'), {IS_READ_ONLY}");
+    let row = client.query_typed_one(&sql, &[]).await?;
+    check_standby_names(row.try_get(0)?)?;
+    if row.try_get(1)? { Err(read_only_error()) } else { Ok(()) }
 }
 
+pub(super) fn read_only_error() -> FollowError {
+    let message = "the server is read-only, so the application may be writing to another: point url at the primary, \
+        or if it is that, set default_transaction_read_only for Larder's role itself, with ALTER ROLE";
+    FollowError::Unavailable(message.to_owned())
+}
+
+/// Fails if the stream would count as a synchronous standby, and so confirm commits in place of the real one.
 fn check_standby_names(setting: &str) -> Result<(), FollowError> {
     let mut names = setting.split(|char: char| char.is_whitespace() || ",()\"".contains(char));
     if names.any(|name| name == "*" || name.eq_ignore_ascii_case(STREAM_NAME)) {

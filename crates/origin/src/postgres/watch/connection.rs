@@ -64,6 +64,8 @@ impl FeedConnection {
     /// Begins a transaction whose queries see the catalog as it is now. A statement is always prepared against the
     /// newest catalog, so a fingerprint from this transaction is never newer than what was learned about the statement.
     pub(in crate::postgres) async fn begin_inspection(&self) -> Result<(), Error> {
+        // The server overestimates queries of the catalog, and would spend a second on compiling each.
+        self.client.batch_execute("SET jit = off").await?;
         let begin = "BEGIN ISOLATION LEVEL REPEATABLE READ; SET LOCAL lock_timeout = '1s'; SELECT";
         self.client.batch_execute(begin).await
     }

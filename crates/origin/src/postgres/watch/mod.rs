@@ -1,7 +1,8 @@
 //! [`CatalogWatch`]: notices that the schema behind a query has changed.
 //!
 //! A migration, a restore or a swapped table changes a query's results without changing any row. A feed therefore
-//! compares a *fingerprint* of the catalog's rows that describe what the query uses.
+//! compares a *fingerprint* of the catalog. That covers the query's own relations, and all other kinds of objects as a
+//! whole, because nothing records which of those a function uses, or which a name would find.
 
 mod connection;
 mod tree;
@@ -15,73 +16,123 @@ pub(super) use self::{
     tree::{QueryTree, TreeNode},
 };
 
-/// Adds their partitions and their parents to the relations `$1`. Also returns the schemas in which names are looked up.
-const FAMILIES: &str = "
-    WITH RECURSIVE
-        down(id) AS (SELECT unnest($1) UNION SELECT inhrelid FROM pg_inherits JOIN down ON inhparent = id),
-        up(id) AS (SELECT id FROM down UNION SELECT inhparent FROM pg_inherits JOIN up ON inhrelid = id)
-    SELECT ARRAY(SELECT id FROM up), current_schemas(false)::text[]";
+/// A recursive query that pairs each type in `start(id)` with itself, and with all types that its values have inside them.
+/// Before PostgreSQL 14, there are no multiranges.
+pub(super) const TYPE_PARTS: &str = "
+    part(whole, id) AS (
+        SELECT id, id FROM start
+        UNION SELECT whole, unnest(ARRAY[typelem, typbasetype]
+            || ARRAY(SELECT atttypid FROM pg_attribute WHERE attrelid = typrelid AND attnum > 0)
+            || ARRAY(SELECT rngsubtype FROM pg_range WHERE typtype IN ('r', 'm')
+                AND id::text IN (rngtypid::text, to_jsonb(pg_range) ->> 'rngmultitypid')))
+        FROM part JOIN pg_type ON pg_type.oid = id)";
 
-/// Describes the relations `$1`, the functions `$2`, and what could hide those relations in the schemas `$3`. Every
-/// change to a row of the catalog gives it a new `xmin`, and `VACUUM` and `ANALYZE` don't. None of this waits for a lock
-/// on the user's tables.
-const DEFINITIONS: &str = "
-    WITH relation AS (SELECT oid, xmin, relname, relnamespace, relrowsecurity FROM pg_class WHERE oid = ANY($1)),
-        attribute AS (SELECT attrelid, attnum, atttypid, xmin FROM pg_attribute WHERE attrelid = ANY($1) AND attnum > 0),
-        type AS (
-            SELECT oid, typrelid FROM pg_type WHERE oid = ANY(ARRAY(
-                SELECT unnest(ARRAY[oid, typelem, typbasetype]) FROM pg_type
-                WHERE oid = ANY(ARRAY(SELECT atttypid FROM attribute)))))
-    SELECT concat_ws(' ', 'class', oid, xmin, relnamespace::regnamespace) FROM relation
-    UNION ALL SELECT concat_ws(' ', 'namesake', oid) FROM pg_class
-        WHERE relname = ANY(ARRAY(SELECT relname FROM relation))
-        AND relnamespace = ANY(ARRAY(SELECT oid FROM pg_namespace WHERE nspname = ANY($3)))
-    UNION ALL SELECT concat_ws(' ', 'column', attrelid, attnum, xmin) FROM attribute
-    UNION ALL SELECT concat_ws(' ', 'field', attrelid, attnum, xmin) FROM pg_attribute
-        WHERE attrelid = ANY(ARRAY(SELECT typrelid FROM type))
-    UNION ALL SELECT concat_ws(' ', 'label', oid, xmin) FROM pg_enum WHERE enumtypid = ANY(ARRAY(SELECT oid FROM type))
-    UNION ALL SELECT concat_ws(' ', 'view', oid, xmin) FROM pg_rewrite WHERE ev_class = ANY($1)
-    UNION ALL SELECT concat_ws(' ', 'policy', oid, xmin) FROM pg_policy WHERE polrelid = ANY($1)
-    UNION ALL SELECT concat_ws(' ', 'trigger', oid, xmin) FROM pg_trigger WHERE tgrelid = ANY($1) AND NOT tgisinternal
-    UNION ALL SELECT concat_ws(' ', 'child', inhrelid, xmin) FROM pg_inherits WHERE inhparent = ANY($1)
-    UNION ALL SELECT concat_ws(' ', 'unique', indexrelid, xmin) FROM pg_index WHERE indrelid = ANY($1) AND indisunique
-    UNION ALL SELECT concat_ws(' ', 'function', oid, xmin) FROM pg_proc WHERE oid = ANY($2)
+/// Adds their partitions and their parents to the relations `$1`, and their columns' types to the types `$2`.
+const FAMILIES: &str = "
+    down(id) AS (SELECT unnest($1) UNION SELECT inhrelid FROM pg_inherits JOIN down ON inhparent = id),
+    up(id) AS (SELECT id FROM down UNION SELECT unnest(ARRAY(SELECT inhparent FROM pg_inherits WHERE inhrelid = id)) FROM up),
+    start(id) AS (SELECT unnest($2)
+        UNION SELECT unnest(ARRAY(SELECT atttypid FROM pg_attribute WHERE attrelid = id AND attnum > 0)) FROM up)";
+
+/// Describes the relations `$1`, the columns of the row types `$2`, what could hide those relations in the schemas `$3`,
+/// and the roles that the users `$4` belong to. Every change to a row of the catalog gives it a new `xmin`, and `VACUUM`
+/// and `ANALYZE` don't. None of this waits for a lock on the user's tables.
+///
+/// Planning this takes five times as long as running it. The subquery hides the length of `$1`, so that the server keeps
+/// one plan, and `OFFSET 0` makes that plan use an index for each relation, so that it suits any length.
+const RELATIONS: &str = "
+    WITH RECURSIVE
+        relation AS (SELECT it.* FROM unnest((SELECT $1)) AS id, LATERAL (
+            SELECT oid, xmin, relname, relnamespace, relrowsecurity, relhassubclass FROM pg_class WHERE oid = id OFFSET 0) AS it),
+        role(id) AS (SELECT oid FROM pg_roles WHERE rolname = ANY($4)
+            UNION SELECT roleid FROM pg_auth_members JOIN role ON member = id),
+        temporary(id) AS (SELECT oid FROM pg_namespace WHERE nspname ~ '^pg_(toast_)?temp_')
+    SELECT fact FROM relation, LATERAL (
+        SELECT concat_ws(' ', 'class', relation.oid, relation.xmin)
+        UNION ALL SELECT concat_ws(' ', 'namesake', oid) FROM pg_class WHERE relname = relation.relname
+            AND relnamespace = ANY(ARRAY(SELECT oid FROM pg_namespace WHERE nspname = ANY($3)))
+        UNION ALL SELECT concat_ws(' ', 'column', attrelid, attnum, xmin) FROM pg_attribute
+            WHERE attrelid = relation.oid AND attnum > 0
+        UNION ALL SELECT concat_ws(' ', 'view', oid, xmin) FROM pg_rewrite WHERE ev_class = relation.oid
+        UNION ALL SELECT concat_ws(' ', 'policy', oid, xmin) FROM pg_policy WHERE polrelid = relation.oid
+        UNION ALL SELECT concat_ws(' ', 'trigger', oid, xmin) FROM pg_trigger WHERE tgrelid = relation.oid AND NOT tgisinternal
+        UNION ALL SELECT concat_ws(' ', 'child', inhrelid, xmin) FROM pg_inherits
+            WHERE inhparent = relation.oid AND relation.relhassubclass
+        UNION ALL SELECT concat_ws(' ', 'unique', indexrelid, xmin) FROM pg_index WHERE indrelid = relation.oid AND indisunique
+        OFFSET 0) AS facts (fact)
+    UNION ALL SELECT concat_ws(' ', 'field', attrelid, attnum, xmin) FROM pg_attribute WHERE attnum > 0
+        AND attrelid = ANY($2 || ARRAY(SELECT oid FROM pg_class WHERE relkind = 'c' AND relnamespace NOT IN (TABLE temporary)))
     UNION ALL SELECT concat_ws(' ', 'member', roleid, member, xmin) FROM pg_auth_members
-        WHERE EXISTS (SELECT FROM relation WHERE relrowsecurity)
+        WHERE member IN (TABLE role) OR EXISTS (SELECT FROM relation WHERE relrowsecurity)
     UNION ALL SELECT concat_ws(' ', 'exempt', oid) FROM pg_roles
         WHERE (rolsuper OR rolbypassrls) AND EXISTS (SELECT FROM relation WHERE relrowsecurity)";
 
-/// Continues [`DEFINITIONS`] with how those relations are published.
-const PUBLICATION: &str = "
-    UNION ALL SELECT concat_ws(' ', 'publication', oid, xmin) FROM pg_publication WHERE pubname = 'larder'
-    UNION ALL SELECT concat_ws(' ', 'published', it.oid, it.xmin) FROM pg_publication_rel AS it
-        JOIN pg_publication ON pg_publication.oid = prpubid WHERE pubname = 'larder' AND prrelid = ANY($1)
-    UNION ALL SELECT concat_ws(' ', 'schema', it.oid, it.xmin) FROM pg_publication_namespace AS it
-        JOIN pg_publication ON pg_publication.oid = pnpubid
-        WHERE pubname = 'larder' AND pnnspid IN (SELECT relnamespace FROM relation)";
+/// The other catalogs that a query may depend on, each with the condition for its rows that count. Users' objects have
+/// OIDs from 16384 on. Of the built-in ones, only those for text search are meant to be altered.
+const CATALOGS: [(&str, &str); 19] = [
+    ("pg_namespace", "oid NOT IN (TABLE temporary)"),
+    ("pg_proc", "oid >= 16384 AND pronamespace NOT IN (TABLE temporary)"),
+    ("pg_operator", "oid >= 16384 AND oprnamespace NOT IN (TABLE temporary)"),
+    // Each table has a row type and an array of that.
+    ("pg_type", "oid >= 16384 AND typnamespace NOT IN (TABLE temporary) AND typrelid = 0 AND typarray <> 0"),
+    ("pg_enum", "(SELECT typnamespace FROM pg_type WHERE oid = enumtypid) NOT IN (TABLE temporary)"),
+    ("pg_constraint", "contypid >= 16384 AND connamespace NOT IN (TABLE temporary)"),
+    ("pg_cast", "oid >= 16384 AND (SELECT typnamespace FROM pg_type WHERE oid = castsource) NOT IN (TABLE temporary)"),
+    ("pg_collation", "oid >= 16384 AND collnamespace NOT IN (TABLE temporary)"),
+    ("pg_conversion", "oid >= 16384"),
+    ("pg_opclass", "oid >= 16384"),
+    ("pg_amop", "oid >= 16384"),
+    ("pg_amproc", "oid >= 16384"),
+    ("pg_extension", "true"),
+    ("pg_transform", "true"),
+    ("pg_ts_config", "true"),
+    ("pg_ts_config_map", "true"),
+    ("pg_ts_dict", "true"),
+    ("pg_ts_parser", "true"),
+    ("pg_ts_template", "true"),
+];
 
-/// The parts of the catalog on which some queries depend.
+/// Describes how the relations `$1` are published. Others' publications count, because they can make updates fail.
+const PUBLICATIONS: &str = "
+    UNION ALL SELECT concat_ws(' ', 'publication', oid, xmin) FROM pg_publication
+    UNION ALL SELECT concat_ws(' ', 'published', it.oid, it.xmin) FROM relation,
+        LATERAL (SELECT oid, xmin FROM pg_publication_rel WHERE prrelid = relation.oid OFFSET 0) AS it
+    UNION ALL SELECT concat_ws(' ', 'schema', oid, xmin) FROM pg_publication_namespace
+        WHERE pnnspid IN (SELECT relnamespace FROM relation)";
+
+/// The parts of the catalog on which some queries depend in particular.
 #[derive(Default)]
 pub(super) struct CatalogWatch {
     pub(super) relations: BTreeSet<u32>,
-    functions: BTreeSet<u32>,
-    schemas: BTreeSet<String>,
+    /// The relations whose rows are values in the queries.
+    row_types: BTreeSet<u32>,
+    /// The schemas in which names are looked up.
+    pub(super) schemas: BTreeSet<String>,
+    users: BTreeSet<String>,
 }
 
 /// A hash of what a [`CatalogWatch`] covers.
-pub(super) type Fingerprint = Vec<u8>;
+pub(super) type Fingerprint = String;
 
 /// The prepared statement that takes fingerprints.
 pub(super) struct Fingerprinter(Statement);
 
 impl CatalogWatch {
-    pub(super) async fn of(client: &Client, tree: &QueryTree) -> Result<Self, Error> {
-        let row = client.query_typed_one(FAMILIES, &[(&Vec::from_iter(tree.relations()), Type::OID_ARRAY)]).await?;
-        let (relations, schemas): (Vec<u32>, Vec<String>) = (row.try_get(0)?, row.try_get(1)?);
+    /// `load_user` runs the query, if the client's user does not.
+    pub(super) async fn of(client: &Client, tree: &QueryTree, load_user: Option<&str>) -> Result<Self, Error> {
+        let sql = format!(
+            "WITH RECURSIVE {FAMILIES}, {TYPE_PARTS}
+            SELECT ARRAY(TABLE up), ARRAY(SELECT typrelid FROM part JOIN pg_type ON oid = id WHERE typrelid <> 0),
+                current_schemas(false)::text[], current_user::text"
+        );
+        let relations = Vec::from_iter(tree.relations());
+        let types = Vec::from_iter(tree.types());
+        let row = client.query_typed_one(&sql, &[(&relations, Type::OID_ARRAY), (&types, Type::OID_ARRAY)]).await?;
         Ok(Self {
-            relations: relations.into_iter().collect(),
-            functions: tree.functions(),
-            schemas: schemas.into_iter().collect(),
+            relations: BTreeSet::from_iter(row.try_get::<_, Vec<u32>>(0)?),
+            row_types: BTreeSet::from_iter(row.try_get::<_, Vec<u32>>(1)?),
+            schemas: BTreeSet::from_iter(row.try_get::<_, Vec<String>>(2)?),
+            users: load_user.into_iter().chain([row.try_get(3)?]).map(str::to_owned).collect(),
         })
     }
 
@@ -89,8 +140,9 @@ impl CatalogWatch {
         let mut union = Self::default();
         for watch in watches {
             union.relations.extend(&watch.relations);
-            union.functions.extend(&watch.functions);
+            union.row_types.extend(&watch.row_types);
             union.schemas.extend(watch.schemas.iter().cloned());
+            union.users.extend(watch.users.iter().cloned());
         }
         union
     }
@@ -98,22 +150,29 @@ impl CatalogWatch {
 
 impl Fingerprinter {
     pub(super) async fn of_definitions(client: &Client) -> Result<Self, Error> {
-        Self::prepare(client, DEFINITIONS).await
+        Self::prepare(client, "").await
     }
 
     /// Needs PostgreSQL 15.
     pub(super) async fn with_publication(client: &Client) -> Result<Self, Error> {
-        Self::prepare(client, &format!("{DEFINITIONS}{PUBLICATION}")).await
+        Self::prepare(client, PUBLICATIONS).await
     }
 
-    async fn prepare(client: &Client, facts: &str) -> Result<Self, Error> {
-        let all = "coalesce(string_agg(fact, ',' ORDER BY fact COLLATE \"C\"), '')";
-        let sql = format!("SELECT sha256(convert_to({all}, 'UTF8')) FROM ({facts}) AS facts (fact)");
-        client.prepare_typed(&sql, &[Type::OID_ARRAY, Type::OID_ARRAY, Type::TEXT_ARRAY]).await.map(Self)
+    async fn prepare(client: &Client, further_facts: &str) -> Result<Self, Error> {
+        // A transaction's ID changes the sum whenever it adds or alters a row, and the count shows a removed row.
+        let catalogs = String::from_iter(CATALOGS.map(|(catalog, condition)| {
+            let sum = "sum(hashint8extended(xmin::text::bigint, 0))";
+            format!(" UNION ALL SELECT concat_ws(' ', '{catalog}', count(*), {sum}) FROM {catalog} WHERE {condition}")
+        }));
+        let facts = format!("{RELATIONS}{catalogs}{further_facts}");
+        let sql = format!("SELECT sum(hashtextextended(fact, 0))::text FROM ({facts}) AS facts (fact)");
+        let types = [Type::OID_ARRAY, Type::OID_ARRAY, Type::TEXT_ARRAY, Type::TEXT_ARRAY];
+        client.prepare_typed(&sql, &types).await.map(Self)
     }
 
     pub(super) async fn take(&self, client: &Client, watch: &CatalogWatch) -> Result<Fingerprint, Error> {
-        let (relations, functions) = (Vec::from_iter(&watch.relations), Vec::from_iter(&watch.functions));
-        client.query_one(&self.0, &[&relations, &functions, &Vec::from_iter(&watch.schemas)]).await?.try_get(0)
+        let [relations, row_types] = [&watch.relations, &watch.row_types].map(Vec::from_iter);
+        let [schemas, users] = [&watch.schemas, &watch.users].map(Vec::from_iter);
+        client.query_one(&self.0, &[&relations, &row_types, &schemas, &users]).await?.try_get(0)
     }
 }

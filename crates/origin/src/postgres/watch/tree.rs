@@ -8,17 +8,28 @@ use std::collections::{BTreeMap, BTreeSet};
 /// The server adds this to the numbers in a set of columns, so that those of system columns are positive too.
 const COLUMN_NUMBER_OFFSET: i32 = 7;
 
-/// A node such as `{VAR :varno 1 :varattno 2}`, without the nodes inside it.
+/// A node such as `{VAR :varno 1 :varattno 2}`.
 #[derive(Default, Debug)]
 pub(in crate::postgres) struct TreeNode {
     pub(in crate::postgres) kind: String,
     /// The numbers in each field.
     fields: BTreeMap<String, Vec<u32>>,
+    /// The places of the nodes in each field.
+    children: BTreeMap<String, Vec<usize>>,
 }
 
 impl TreeNode {
     pub(in crate::postgres) fn number(&self, field: &str) -> Option<u32> {
-        self.fields.get(field)?.first().copied()
+        self.numbers(field).first().copied()
+    }
+
+    pub(in crate::postgres) fn numbers(&self, field: &str) -> &[u32] {
+        self.fields.get(field).map_or(&[], Vec::as_slice)
+    }
+
+    /// Returns whether this is the constant `false` or NULL. A value is printed as its length and then its bytes.
+    fn is_false(&self) -> bool {
+        self.kind == "CONST" && self.numbers("constvalue").iter().skip(1).all(|byte| *byte == 0)
     }
 }
 
@@ -37,7 +48,13 @@ impl QueryTree {
                     let kind = tokens.next().unwrap_or_default().to_owned();
                     open.push((TreeNode { kind, ..TreeNode::default() }, String::new()));
                 }
-                ("}", _) => nodes.extend(open.pop().map(|(node, _)| node)),
+                ("}", _) => {
+                    let Some((node, _)) = open.pop() else { continue };
+                    if let Some((parent, field)) = open.last_mut() {
+                        parent.children.entry(field.clone()).or_default().push(nodes.len());
+                    }
+                    nodes.push(node);
+                }
                 (_, Some((_, field))) if token.starts_with(':') => token[1..].clone_into(field),
                 (_, Some((node, field))) => node.fields.entry(field.clone()).or_default().extend(token.parse::<u32>()),
                 (_, None) => {}
@@ -60,12 +77,37 @@ impl QueryTree {
         self.ids_in(&["inputcollid", "varcollid", "collOid"])
     }
 
-    /// Returns the numbers of the columns that the query reads from a relation. Zero stands for the whole row, and
+    /// Returns the OIDs of the types, and some small numbers that are no OIDs.
+    pub(in crate::postgres) fn types(&self) -> BTreeSet<u32> {
+        let is_about_types = |field: &str| ["type", "types", "typeid", "typid"].iter().any(|end| field.ends_with(end));
+        let fields = self.nodes.iter().flat_map(|node| &node.fields).filter(|(field, _)| is_about_types(field));
+        fields.flat_map(|(_, ids)| ids.iter().copied()).collect()
+    }
+
+    /// Returns the numbers of the columns that the query reads from each relation. Zero stands for the whole row, and
     /// system columns are negative.
-    pub(in crate::postgres) fn columns_of(&self, relation: u32) -> BTreeSet<i32> {
-        let entries = self.nodes.iter().filter(|node| node.number("relid") == Some(relation));
-        let members = entries.filter_map(|node| node.fields.get("selectedCols")).flatten();
-        members.map(|member| member.cast_signed() - COLUMN_NUMBER_OFFSET).collect()
+    pub(in crate::postgres) fn selected_columns(&self) -> BTreeMap<u32, BTreeSet<i32>> {
+        let mut selected = BTreeMap::<_, BTreeSet<_>>::new();
+        for (relation, node) in self.relation_nodes() {
+            let numbers = node.numbers("selectedCols").iter().map(|member| member.cast_signed() - COLUMN_NUMBER_OFFSET);
+            selected.entry(relation).or_default().extend(numbers);
+        }
+        selected
+    }
+
+    /// Returns the tables that row security applies to, each with whether it hides all rows, as it does without a policy.
+    pub(in crate::postgres) fn secured_relations(&self) -> BTreeMap<u32, bool> {
+        let mut secured = BTreeMap::new();
+        for (relation, node) in self.relation_nodes() {
+            if let Some(conditions) = node.children.get("securityQuals") {
+                *secured.entry(relation).or_default() |= conditions.iter().any(|place| self.nodes[*place].is_false());
+            }
+        }
+        secured
+    }
+
+    fn relation_nodes(&self) -> impl Iterator<Item = (u32, &TreeNode)> {
+        self.nodes.iter().filter_map(|node| Some((node.number("relid").filter(|id| *id != 0)?, node)))
     }
 
     fn ids_in(&self, fields: &[&str]) -> BTreeSet<u32> {
@@ -103,7 +145,7 @@ mod tests {
             :selectedCols (b 7)}) :quals {OPEXPR :args ({FUNCEXPR :funcid 870}) :opfuncid 67 :inputcollid 100}})"#,
         );
         assert_eq!(tree.relations(), [16_400].into());
-        assert_eq!(tree.columns_of(16_400), [0, 1, 3].into());
+        assert_eq!(tree.selected_columns(), [(16_400, [0, 1, 3].into())].into());
         assert_eq!(tree.functions(), [67, 870].into());
         assert_eq!(tree.collations(), [100].into());
     }

@@ -112,7 +112,7 @@ async fn rolling_restart_keeps_the_cache_and_a_changed_query_is_never_confirmed_
         assert_eq!(trial.group_invalidations(&[0, 1, 2]).await, emptied, "the restart of node {index}");
     }
 
-    trial.admin.run("CREATE TABLE u AS SELECT 1 AS extra");
+    trial.admin.run("CREATE TABLE u (extra int PRIMARY KEY); INSERT INTO u VALUES (1)");
     let select = "SELECT v + extra FROM t, u WHERE id = $1";
     set_up(&trial.admin, &group(&server.url(), "", select)).await;
     for index in 0..3 {

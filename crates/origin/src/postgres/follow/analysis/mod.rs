@@ -1,23 +1,33 @@
 //! [`Analyser`]: asks the server what a query reads and how it would run, and derives the query's rules from that.
 
+mod clock;
+mod needs;
+mod publication;
 mod purity;
-mod tables;
+mod query;
+mod relations;
+mod table;
 
-use std::{sync::Arc, time::Duration};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
-use larder_core::Excerpt;
 use parking_lot::Mutex;
 use serde_json::Value as Json;
 use tokio::{
     sync::Semaphore,
-    time::{sleep, timeout},
+    time::{Instant, sleep, timeout},
 };
 use tokio_postgres::{Client, Statement, types::Type};
 
-pub(super) use self::tables::{HAS_SAFE_IDENTITY, MAY_BE_FULL, Table};
+pub(super) use self::{
+    needs::{Needs, OldRowSource, OldRowsUse, TableNeeds, merge_needs},
+    publication::{HAS_SAFE_IDENTITY, MEMBERSHIPS},
+    query::AnalysedQuery,
+    table::{FULL_IDENTITY_RISKS, Table},
+};
+use self::{publication::PublicationOptions, relations::Relations};
 use super::{
     FollowError,
-    rules::{self, Comparable, Rule},
+    rules::{self, Comparable},
     server::{DirectConnection, SERVER_ID, SESSION_HASH, ServerState},
 };
 use crate::{
@@ -48,15 +58,11 @@ const UNUSED_PARAMETERS: usize = 100;
 /// Makes the plan hold for every key, and show every partition.
 const PLANNER_SETTINGS: &str = "
     SET LOCAL plan_cache_mode = force_generic_plan; SET LOCAL enable_partition_pruning = off;
-    SET LOCAL constraint_exclusion = off; SET LOCAL max_parallel_workers_per_gather = 0; SET LOCAL jit = off";
+    SET LOCAL constraint_exclusion = off; SET LOCAL max_parallel_workers_per_gather = 0";
 
 const LOAD_SESSION: &str = "
     pg_is_in_recovery(), current_user::text,
-        replace(current_setting('search_path'), '\"$user\"', quote_ident(current_user))";
-
-/// Whether the publication has every kind of change. A table is checked separately.
-const IS_PUBLICATION_COMPLETE: &str =
-    "SELECT pubinsert AND pubupdate AND pubdelete AND pubtruncate FROM pg_publication WHERE pubname = 'larder'";
+        replace(current_setting('search_path'), '\"$user\"', quote_ident(current_user)), current_schemas(false)::text[]";
 
 /// Limits the analyses of one database.
 pub(super) struct AnalysisTurns(Semaphore);
@@ -70,7 +76,7 @@ impl Default for AnalysisTurns {
 pub(super) struct Analyser {
     turns: Arc<AnalysisTurns>,
     pub(super) servers: PostgresServers,
-    pool: PostgresPool,
+    pub(super) pool: PostgresPool,
     select: Box<str>,
     latest: Mutex<Option<Analysis>>,
 }
@@ -86,20 +92,14 @@ pub(super) struct Analysis {
     pub(super) query: Result<Arc<AnalysedQuery>, FollowError>,
 }
 
-pub(super) struct AnalysedQuery {
-    /// The tables that the plan scans.
-    pub(super) tables: Vec<Table>,
-    pub(super) rules: Vec<Rule>,
-    /// `None` if there is no publication.
-    is_publication_complete: Option<bool>,
-}
-
 /// What decides the meaning of the query on the connections that run it.
 struct LoadSession {
     id: u64,
     server: u64,
     user: String,
     search_path: String,
+    /// The schemas in that path that exist, and that the user may use.
+    schemas: Vec<String>,
 }
 
 impl Analyser {
@@ -126,10 +126,12 @@ impl Analyser {
     }
 
     async fn analyse_unless_known(&self) -> Result<Analysis, FollowError> {
+        let began = Instant::now();
         let session = self.read_load_session().await?;
         let direct = DirectConnection::open(&self.servers).await?;
         let (client, server) = (direct.client(), direct.server.clone());
         if server.id != session.server {
+            self.pool.retire_connections_from_before(began);
             let message =
                 "loads reach another database than the feed: check url and listen_url, unless it has just moved";
             return Err(FollowError::Unavailable(message.to_owned()));
@@ -145,7 +147,7 @@ impl Analyser {
         }
         client.query_typed("SELECT set_config('search_path', $1, true)", &[(&session.search_path, Type::TEXT)]).await?;
         let (statement, tree) = direct.connection.read_tree(&self.select).await?;
-        let watch = Arc::new(CatalogWatch::of(client, &tree).await?);
+        let watch = Arc::new(CatalogWatch::of(client, &tree, Some(&session.user)).await?);
         let fingerprint = fingerprinter.take(client, &watch).await?;
         let query = match self.derive(client, &session, (&statement, &tree), &watch).await {
             Err(error @ FollowError::Unavailable(_)) => return Err(error),
@@ -177,8 +179,14 @@ impl Analyser {
                 "leads to a standby, whose rows may be older than the changes that follow reports: use the primary";
             return Err(ConfigError::new("url", message).into());
         }
-        let [server, settings] = [row.try_get(3)?, row.try_get(4)?].map(i64::cast_unsigned);
-        Ok(LoadSession { id: server ^ settings, server, user: row.try_get(1)?, search_path: row.try_get(2)? })
+        let [server, settings] = [row.try_get(4)?, row.try_get(5)?].map(i64::cast_unsigned);
+        Ok(LoadSession {
+            id: server ^ settings,
+            server,
+            user: row.try_get(1)?,
+            search_path: row.try_get(2)?,
+            schemas: row.try_get(3)?,
+        })
     }
 
     async fn derive(
@@ -189,16 +197,20 @@ impl Analyser {
         watch: &CatalogWatch,
     ) -> Result<AnalysedQuery, FollowError> {
         purity::check(client, tree, &self.select).await?;
-        let mut tables = tables::read(client, tree, watch, &session.user).await?;
+        let is_load_user = query_text(client, "SELECT current_user").await?.as_deref() == Some(&session.user);
+        if !is_load_user && watch.schemas != BTreeSet::from_iter(session.schemas.iter().cloned()) {
+            let message = "the users of url and listen_url may use different schemas of the search_path, so a name \
+                could mean another table for each: grant both USAGE on the same schemas";
+            return Err(FollowError::Unavailable(message.to_owned()));
+        }
+        let relations = Relations::read(client, tree, watch, is_load_user).await?;
+        let tables = relations.tables(client).await?;
         let plan = self.read_plan(client, statement.params().len()).await?;
         let parts = Vec::from_iter(statement.params().iter().map(|it| Comparable::of_type(it.oid())));
-        let shapes = Vec::from_iter(tables.iter().map(|table| &table.shape));
+        let shapes = Vec::from_iter(tables.values().map(|table| &table.shape));
         let rules = rules::derive(&plan, &shapes, &parts, UNUSED_PARAMETERS + 1)
             .map_err(|node| FollowError::refusal(format!("is run with an unknown {node}"), "use listen instead"))?;
-        tables.retain(|table| rules.iter().any(|rule| rule.table == table.shape.oid));
-        tables.iter().try_for_each(Table::check_identity)?;
-        let is_publication_complete = query_text(client, IS_PUBLICATION_COMPLETE).await?.map(|answer| answer == "t");
-        Ok(AnalysedQuery { tables, rules, is_publication_complete })
+        AnalysedQuery::new(tree, &relations, tables, rules, PublicationOptions::read(client).await?)
     }
 
     async fn read_plan(&self, client: &Client, parts: usize) -> Result<Json, FollowError> {
@@ -223,22 +235,5 @@ impl Analysis {
         self.server.check()?;
         query.check_publication()?;
         Ok(query)
-    }
-}
-
-impl AnalysedQuery {
-    pub(super) fn check_publication(&self) -> Result<(), FollowError> {
-        const SET_UP: &str = "have an administrator run the statements of `larder explain --sql`";
-        let lacking = |wanted| self.tables.iter().find(|table| table.is_filtered == wanted).map(|it| &it.shape.name);
-        let message = match (self.is_publication_complete, lacking(None), lacking(Some(true))) {
-            (_, Some(table), _) => format!("the table {} is not published: {SET_UP}", Excerpt(table)),
-            (None, ..) => format!("the database has no publication larder: {SET_UP}"),
-            (Some(false), ..) => "the publication larder must publish insert, update, delete and truncate".to_owned(),
-            (_, _, Some(table)) => {
-                format!("the publication larder has only some rows of {}: remove its WHERE", Excerpt(table))
-            }
-            (Some(true), None, None) => return Ok(()),
-        };
-        Err(FollowError::Unavailable(message))
     }
 }

@@ -78,6 +78,13 @@ pub(super) struct Rule {
     pub(super) lookup: Option<Lookup>,
 }
 
+impl Rule {
+    /// Returns the columns that decide which keys a row affects.
+    pub(super) fn compared_columns(&self) -> impl Iterator<Item = &String> {
+        self.bound.values().chain(self.lookup.as_ref().map(|lookup| &lookup.column))
+    }
+}
+
 /// Finds further parts of the key in other tables.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub(super) struct Lookup {

@@ -3,12 +3,15 @@
 use std::collections::{BTreeMap, HashMap, HashSet};
 
 use futures_util::future::try_join_all;
-use larder_core::{KEY_LEN_MAX, changes::Changed};
+use larder_core::changes::Changed;
 use tokio_postgres::{Client, Error, types::Type};
 
-use super::pgoutput::{Cell, Row, RowChange};
+use super::row::{Cell, Row, RowChange};
 use crate::{
-    postgres::follow::rules::{Lookup, Rule},
+    postgres::follow::{
+        analysis::AnalysedQuery,
+        rules::{Lookup, Rule},
+    },
     sql::KeyPattern,
 };
 
@@ -42,14 +45,14 @@ impl Affected {
         *self = Self { changes: self.changes, is_everything: true, ..Self::default() };
     }
 
-    pub(super) fn add_truncation(&mut self, rules: &[Rule], tables: &[u32]) {
-        if rules.iter().any(|rule| tables.contains(&rule.table)) {
+    pub(super) fn add_truncation(&mut self, query: &AnalysedQuery, tables: &[u32]) {
+        if tables.iter().any(|table| query.tables.contains_key(table)) {
             self.changes += 1;
             self.add_everything();
         }
     }
 
-    pub(super) fn add_change(&mut self, rules: &[Rule], change: &RowChange<'_>) {
+    pub(super) fn add_change(&mut self, rules: &[Rule], change: &RowChange) {
         let mut rules = rules.iter().enumerate().filter(|(_, rule)| rule.table == change.table).peekable();
         self.changes += u64::from(rules.peek().is_some());
         for (place, rule) in rules {
@@ -59,16 +62,13 @@ impl Affected {
         }
     }
 
-    fn add_row(&mut self, place: usize, rule: &Rule, row: &Row<'_>) {
+    fn add_row(&mut self, place: usize, rule: &Rule, row: &Row) {
         // NULL equals nothing, so such a row reaches no result.
-        let mut compared = rule.bound.values().chain(rule.lookup.as_ref().map(|lookup| &lookup.column));
-        if compared.any(|column| *row.cell(column) == Cell::Null) {
+        let mut compared = rule.compared_columns();
+        if compared.any(|column| row.cell(column) == Some(&Cell::Null)) {
             return;
         }
-        let value = |column: &String| match row.cell(column) {
-            Cell::Text(text) if text.len() <= KEY_LEN_MAX => String::from_utf8(text.to_vec()).ok(),
-            _ => None,
-        };
+        let value = |column: &String| row.text(column).map(str::to_owned);
         let parts: Parts = rule.bound.iter().filter_map(|(part, column)| Some((*part, value(column)?))).collect();
         match rule.lookup.as_ref().and_then(|lookup| value(&lookup.column)) {
             Some(value) if !self.is_everything => {
@@ -116,10 +116,8 @@ impl Affected {
 }
 
 /// Returns whether a change is an update that is known to leave all used columns as they were.
-fn is_irrelevant(rule: &Rule, change: &RowChange<'_>) -> bool {
-    let (Some(old), Some(new)) = (&change.old, &change.new) else { return false };
-    let mut cells = rule.used.iter().map(|column| (old.cell(column), new.cell(column)));
-    cells.all(|(old, new)| *old != Cell::Unknown && old == new)
+fn is_irrelevant(rule: &Rule, change: &RowChange) -> bool {
+    change.old.is_some() && change.new.is_some() && rule.used.iter().all(|column| change.keeps(column))
 }
 
 /// Returns one scope without parts if it finds too many.

@@ -4,8 +4,10 @@
 //! has died retains no WAL. In return, no stream can be resumed.
 
 mod affected;
+mod old_rows;
 mod pgoutput;
 mod reader;
+mod row;
 mod subscriber;
 mod visibility;
 mod wire;
@@ -16,7 +18,6 @@ use std::{
     time::Duration,
 };
 
-use larder_net::CONNECTION_AGE_MAX;
 use parking_lot::Mutex;
 use tokio::{
     sync::{Notify, mpsc},
@@ -31,7 +32,8 @@ use self::{
 use super::{
     FollowError,
     analysis::{Analyser, Analysis, AnalysisTurns},
-    server::{DirectConnection, check_standbys},
+    probe::UrlProbe,
+    server::{DirectConnection, check_settings},
 };
 use crate::{
     postgres::{servers::PostgresServers, url::PostgresUrl},
@@ -43,6 +45,10 @@ const PING_INTERVAL: Duration = Duration::from_secs(1);
 /// A ping may wait behind slow lookups. A group stops serving from its cache sooner than this.
 const PING_TIME_MAX: Duration = Duration::from_secs(8);
 
+/// A read of the feed must not hold up the stream, and must fail if rows are hidden from it.
+const READ_SETTINGS: &str =
+    "SET statement_timeout = '2s'; SET lock_timeout = '1s'; SET row_security = off; SET jit = off";
+
 static FEEDS: SharedByKey<(PostgresUrl, Option<PathBuf>), DatabaseFeed> = SharedByKey::new();
 
 #[derive(Default)]
@@ -50,6 +56,8 @@ pub(super) struct DatabaseFeed {
     /// Asks the stream to confirm without delay that it is current.
     pub(super) hasten: Arc<Notify>,
     pub(super) analysis_turns: Arc<AnalysisTurns>,
+    /// One for each URL of the feed's queries.
+    pub(super) probes: SharedByKey<PostgresUrl, UrlProbe>,
     /// Leads to the task that runs the stream, until that ends. Each group has at most one subscriber in it.
     newcomers: Mutex<Option<mpsc::UnboundedSender<Subscriber>>>,
 }
@@ -90,13 +98,13 @@ impl DatabaseFeed {
 }
 
 impl Audience {
-    /// Admits the newcomers, and forgets the subscribers that have left. Returns whether any has joined.
+    /// Admits the newcomers, and forgets the subscribers that have left. Returns whether any has joined or left.
     fn update(&mut self) -> bool {
         let len = self.subscribers.len();
         self.subscribers.extend(std::iter::from_fn(|| self.newcomers.try_recv().ok()));
         let has_newcomer = self.subscribers.len() > len;
         self.subscribers.retain(|subscriber| !subscriber.has_ended());
-        has_newcomer
+        has_newcomer || self.subscribers.len() < len
     }
 
     async fn wait_until_empty(&mut self) {
@@ -125,7 +133,6 @@ impl Audience {
         tokio::select! {
             ended = async { StreamReader::start(&control, servers.tls(), self).await?.run().await } => ended,
             Err(error) = keep_pinging(control.client()) => Err(error),
-            error = wait_for_move(servers, control.server.id) => Err(error),
         }
     }
 }
@@ -136,19 +143,7 @@ async fn keep_pinging(client: &Client) -> Result<!, FollowError> {
     loop {
         sleep(PING_INTERVAL).await;
         let silent = |_| FollowError::Unavailable("the server does not answer any more".to_owned());
-        timeout(PING_TIME_MAX, check_standbys(client)).await.map_err(silent)??;
-    }
-}
-
-/// Returns once the URL leads to another server. Looking needs only an ordinary connection, and no slot.
-async fn wait_for_move(servers: &PostgresServers, server: u64) -> FollowError {
-    loop {
-        sleep(CONNECTION_AGE_MAX).await;
-        match DirectConnection::open(servers).await {
-            Ok(direct) if direct.server.id != server => return moved_error(),
-            Ok(_) => {}
-            Err(error) => tracing::warn!(%error, "a feed can't check whether its database has moved, so it stays"),
-        }
+        timeout(PING_TIME_MAX, check_settings(client)).await.map_err(silent)??;
     }
 }
 

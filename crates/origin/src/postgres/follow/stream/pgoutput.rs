@@ -1,157 +1,206 @@
 //! Decodes the messages of `pgoutput`, version 1. In that version, the server sends a transaction only after its commit.
+//!
+//! A message has a whole row, which may be gigabytes long. It is therefore decoded as it arrives, and never held.
 
-use std::{collections::HashMap, io};
+use std::{collections::HashMap, io, sync::Arc};
 
-use bytes::{Buf, Bytes};
+use ring::digest;
+use tokio::io::{AsyncBufRead, AsyncBufReadExt, AsyncReadExt};
 
-pub(super) enum Message<'decoder> {
-    Begin {
-        transaction: u32,
-    },
+use super::{
+    row::{Cell, Row, RowChange, TEXT_LEN_MAX},
+    wire::read_chunks,
+};
+use crate::postgres::follow::analysis::{Needs, TableNeeds};
+
+/// No name of a schema, a table or a column is longer, even in a server that was built for long names.
+const NAME_LEN_MAX: u64 = 4_096;
+
+pub(super) enum Message {
+    Begin,
     Commit {
         end: u64,
+        /// The transaction, unless it has changed no published row.
+        writer: Option<u32>,
     },
-    Row(RowChange<'decoder>),
+    Row(RowChange),
     Truncate {
         tables: Vec<u32>,
     },
-    /// The content of a `pg_logical_emit_message`.
-    Emitted(Bytes),
-    /// It concerns only the decoder.
+    /// The content of a `pg_logical_emit_message` with Larder's prefix.
+    Emitted(Box<str>),
+    /// It concerns no query.
     Other,
 }
 
-/// An insert has no old row, and a delete no new one.
-pub(super) struct RowChange<'decoder> {
-    pub(super) table: u32,
-    pub(super) old: Option<Row<'decoder>>,
-    pub(super) new: Option<Row<'decoder>>,
-}
-
-pub(super) struct Row<'decoder> {
-    columns: &'decoder [Column],
-    cells: Vec<Cell>,
-}
-
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub(super) enum Cell {
-    Null,
-    Text(Bytes),
-    /// The server has not sent the value.
-    Unknown,
-}
-
 struct Column {
-    name: Bytes,
+    name: Arc<str>,
     /// Whether it is part of the table's replica identity.
     is_identity: bool,
-}
-
-impl Row<'_> {
-    pub(super) fn cell(&self, name: &str) -> &Cell {
-        let place = self.columns.iter().position(|column| column.name == name);
-        place.and_then(|place| self.cells.get(place)).unwrap_or(&Cell::Unknown)
-    }
-
-    fn only_identity(&self) -> Self {
-        let cells = self.columns.iter().zip(&self.cells);
-        let cells = cells.map(|(column, cell)| if column.is_identity { cell.clone() } else { Cell::Unknown });
-        Self { columns: self.columns, cells: cells.collect() }
-    }
 }
 
 #[derive(Default)]
 pub(super) struct Decoder {
     /// The server describes a table before its first change, and again when its columns change.
     tables: HashMap<u32, Vec<Column>>,
+    transaction: u32,
+    has_written: bool,
 }
 
 impl Decoder {
-    pub(super) fn decode(&mut self, mut data: Bytes) -> io::Result<Message<'_>> {
-        let data = &mut data;
-        Ok(match data.try_get_u8()? {
+    /// Reads one message, which is all of `data`. Of a row, it keeps only the columns in `needs`.
+    pub(super) async fn decode(
+        &mut self,
+        data: &mut (impl AsyncBufRead + Unpin),
+        needs: &Needs,
+    ) -> io::Result<Message> {
+        let kind = data.read_u8().await?;
+        self.has_written |= b"IUDT".contains(&kind);
+        let message = match kind {
             b'B' => {
-                let (_end, _time) = (data.try_get_u64()?, data.try_get_u64()?);
-                Message::Begin { transaction: data.try_get_u32()? }
+                let _end_and_time = data.read_u128().await?;
+                self.transaction = data.read_u32().await?;
+                self.has_written = false;
+                Message::Begin
             }
             b'C' => {
-                let (_flags, _start) = (data.try_get_u8()?, data.try_get_u64()?);
-                Message::Commit { end: data.try_get_u64()? }
+                let _flags = data.read_u8().await?;
+                let _start = data.read_u64().await?;
+                Message::Commit { end: data.read_u64().await?, writer: self.has_written.then_some(self.transaction) }
             }
             b'R' => {
-                self.tables.insert(data.try_get_u32()?, take_columns(data)?);
+                self.tables.insert(data.read_u32().await?, read_columns(data).await?);
                 Message::Other
             }
-            kind @ (b'I' | b'U' | b'D') => Message::Row(self.take_change(kind, data)?),
-            b'T' => {
-                let (len, _options) = (data.try_get_u32()?, data.try_get_u8()?);
-                Message::Truncate { tables: (0..len).map(|_| data.try_get_u32()).collect::<Result<_, _>>()? }
+            b'I' | b'U' | b'D' => {
+                let table = data.read_u32().await?;
+                match needs.get(&table) {
+                    Some(needs) => Message::Row(self.read_change(kind, table, needs, data).await?),
+                    None => Message::Other,
+                }
             }
-            b'M' => {
-                let (_flags, _position, _prefix) = (data.try_get_u8()?, data.try_get_u64()?, take_name(data)?);
-                Message::Emitted(take_counted(data)?)
-            }
+            b'T' => read_truncation(data).await?,
+            b'M' => read_emitted(data).await?,
             // The origin of a transaction, or a custom type.
             b'O' | b'Y' => Message::Other,
             _ => return Err(malformed()),
-        })
+        };
+        read_chunks(data, |_| {}).await?;
+        Ok(message)
     }
 
-    fn take_change(&self, kind: u8, data: &mut Bytes) -> io::Result<RowChange<'_>> {
-        let table = data.try_get_u32()?;
+    async fn read_change(
+        &self,
+        kind: u8,
+        table: u32,
+        needs: &TableNeeds,
+        data: &mut (impl AsyncBufRead + Unpin),
+    ) -> io::Result<RowChange> {
         let columns = self.tables.get(&table).ok_or_else(malformed)?;
-        let (mut old, mut new) = (None, None);
-        while let Ok(tag) = data.try_get_u8() {
-            let row = Row { columns, cells: take_cells(data)? };
+        let only_identity = |mut row: Row| {
+            row.retain(|name| columns.iter().any(|column| column.is_identity && *column.name == *name));
+            row
+        };
+        let mut change = RowChange { transaction: self.transaction, table, old: None, new: None };
+        while !data.fill_buf().await?.is_empty() {
+            let tag = data.read_u8().await?;
+            let row = read_row(columns, needs, data).await?;
             match tag {
-                b'O' => old = Some(row),
+                b'O' => change.old = Some(row),
                 // The other columns are sent as NULL.
-                b'K' => old = Some(row.only_identity()),
-                b'N' => new = Some(row),
+                b'K' => change.old = Some(only_identity(row)),
+                b'N' => change.new = Some(row),
                 _ => return Err(malformed()),
             }
         }
-        if let Some(new) = new.as_mut().filter(|_| kind == b'U') {
-            // Without an old row, the identity has stayed the same.
-            let old = old.get_or_insert_with(|| new.only_identity());
-            // An update leaves out the large values that it has not changed.
-            for (cell, before) in new.cells.iter_mut().zip(&old.cells).filter(|(cell, _)| **cell == Cell::Unknown) {
-                cell.clone_from(before);
-            }
+        if kind == b'U' && change.old.is_none() {
+            // The identity has stayed the same.
+            change.old = change.new.clone().map(only_identity);
         }
-        Ok(RowChange { table, old, new })
+        change.copy_unchanged_cells();
+        Ok(change)
     }
 }
 
-fn take_columns(data: &mut Bytes) -> io::Result<Vec<Column>> {
-    let (_schema, _name, _identity) = (take_name(data)?, take_name(data)?, data.try_get_u8()?);
-    let columns = (0..data.try_get_u16()?).map(|_| {
-        let (flags, name, _type) = (data.try_get_u8()?, take_name(data)?, data.try_get_u64()?);
-        // A slice would keep the whole buffer of the socket.
-        Ok(Column { name: Bytes::copy_from_slice(&name), is_identity: flags & 1 == 1 })
-    });
-    columns.collect()
+async fn read_columns(data: &mut (impl AsyncBufRead + Unpin)) -> io::Result<Vec<Column>> {
+    let _schema = read_name(data).await?;
+    let _table = read_name(data).await?;
+    let _identity = data.read_u8().await?;
+    let mut columns = Vec::new();
+    for _ in 0..data.read_u16().await? {
+        let flags = data.read_u8().await?;
+        let name = read_name(data).await?;
+        let _type = data.read_u64().await?;
+        columns.push(Column { name: name.into(), is_identity: flags & 1 == 1 });
+    }
+    Ok(columns)
 }
 
-fn take_cells(data: &mut Bytes) -> io::Result<Vec<Cell>> {
-    let cells = (0..data.try_get_u16()?).map(|_| match data.try_get_u8()? {
-        b'n' => Ok(Cell::Null),
-        b'u' => Ok(Cell::Unknown),
-        b't' => take_counted(data).map(Cell::Text),
-        _ => Err(malformed()),
-    });
-    cells.collect()
+async fn read_row(columns: &[Column], needs: &TableNeeds, data: &mut (impl AsyncBufRead + Unpin)) -> io::Result<Row> {
+    if usize::from(data.read_u16().await?) != columns.len() {
+        return Err(malformed());
+    }
+    let mut cells = Vec::with_capacity(needs.columns.len());
+    for Column { name, .. } in columns {
+        let is_needed = needs.columns.contains(name);
+        let cell = match data.read_u8().await? {
+            b'n' if needs.doubtful_nulls.contains(name) => continue,
+            b'n' => Cell::Null,
+            b'u' => Cell::Unchanged,
+            b't' if is_needed => read_value(data).await?,
+            b't' => {
+                let len = data.read_u32().await?;
+                read_chunks(&mut data.take(len.into()), |_| {}).await?;
+                continue;
+            }
+            _ => return Err(malformed()),
+        };
+        if is_needed {
+            cells.push((name.clone(), cell));
+        }
+    }
+    Ok(cells.into_iter().collect())
 }
 
-fn take_name(data: &mut Bytes) -> io::Result<Bytes> {
-    let name = data.split_to(data.iter().position(|byte| *byte == 0).ok_or_else(malformed)?);
-    data.advance(1);
-    Ok(name)
+async fn read_value(data: &mut (impl AsyncBufRead + Unpin)) -> io::Result<Cell> {
+    let len = data.read_u32().await?;
+    if len as usize <= TEXT_LEN_MAX {
+        let mut text = vec![0; len as usize];
+        data.read_exact(&mut text).await?;
+        return String::from_utf8(text).map(|text| Cell::Text(text.into())).map_err(|_| malformed());
+    }
+    let mut hash = digest::Context::new(&digest::SHA256);
+    read_chunks(&mut data.take(len.into()), |chunk| hash.update(chunk)).await?;
+    Ok(Cell::Digest(data_encoding::HEXLOWER.encode(hash.finish().as_ref()).into()))
 }
 
-fn take_counted(data: &mut Bytes) -> io::Result<Bytes> {
-    let len = data.try_get_u32()? as usize;
-    if len > data.len() { Err(malformed()) } else { Ok(data.split_to(len)) }
+async fn read_truncation(data: &mut (impl AsyncBufRead + Unpin)) -> io::Result<Message> {
+    let len = data.read_u32().await?;
+    let _options = data.read_u8().await?;
+    let mut tables = Vec::new();
+    for _ in 0..len {
+        tables.push(data.read_u32().await?);
+    }
+    Ok(Message::Truncate { tables })
+}
+
+async fn read_emitted(data: &mut (impl AsyncBufRead + Unpin)) -> io::Result<Message> {
+    let _flags = data.read_u8().await?;
+    let _position = data.read_u64().await?;
+    if read_name(data).await? != "larder" {
+        return Ok(Message::Other);
+    }
+    let len = data.read_u32().await?;
+    let mut content = Vec::new();
+    data.take(NAME_LEN_MAX.min(len.into())).read_to_end(&mut content).await?;
+    Ok(Message::Emitted(String::from_utf8_lossy(&content).into()))
+}
+
+async fn read_name(data: &mut (impl AsyncBufRead + Unpin)) -> io::Result<String> {
+    let mut name = Vec::new();
+    data.take(NAME_LEN_MAX).read_until(0, &mut name).await?;
+    name.pop_if(|last| *last == 0);
+    Ok(String::from_utf8_lossy(&name).into_owned())
 }
 
 fn malformed() -> io::Error {
@@ -160,35 +209,66 @@ fn malformed() -> io::Error {
 
 #[cfg(test)]
 mod tests {
+    use futures_util::FutureExt;
+
     use super::*;
 
     /// The table 1 has the key `k` and the column `v`.
     const TABLE: &[u8] = b"R\0\0\0\x01s\0t\0d\0\x02\x01k\0........\0v\0........";
 
-    fn update(rows: &[u8]) -> [[Cell; 2]; 2] {
+    fn needs(columns: &[&str], doubtful_nulls: &[&str]) -> Needs {
+        let [columns, doubtful_nulls] = [columns, doubtful_nulls].map(|it| it.iter().map(|it| (*it).into()).collect());
+        [(1, TableNeeds { columns, doubtful_nulls, old_rows: None })].into()
+    }
+
+    fn decode(decoder: &mut Decoder, mut data: &[u8], needs: &Needs) -> io::Result<Message> {
+        decoder.decode(&mut data, needs).now_or_never().unwrap()
+    }
+
+    /// Returns the cells `k` and `v` of the old and of the new row.
+    fn update(rows: &[u8], needs: &Needs) -> [[Option<Cell>; 2]; 2] {
         let mut decoder = Decoder::default();
-        decoder.decode(TABLE.into()).unwrap();
-        let Ok(Message::Row(change)) = decoder.decode([b"U\0\0\0\x01", rows].concat().into()) else { panic!() };
-        [change.old, change.new].map(|row| ["k", "v"].map(|name| row.as_ref().unwrap().cell(name).clone()))
+        decode(&mut decoder, TABLE, needs).unwrap();
+        let Ok(Message::Row(change)) = decode(&mut decoder, &[b"U\0\0\0\x01", rows].concat(), needs) else { panic!() };
+        [change.old, change.new].map(|row| ["k", "v"].map(|name| row.as_ref().unwrap().cell(name).cloned()))
+    }
+
+    fn text(text: &str) -> Option<Cell> {
+        Some(Cell::Text(text.into()))
     }
 
     #[test]
     fn value_that_is_not_sent_is_never_taken_for_null() {
-        let [one, two] = ["1", "2"].map(|text| Cell::Text(text.into()));
-        let with_same_key = update(b"N\0\x02t\0\0\0\x011n");
-        assert_eq!(with_same_key, [[one.clone(), Cell::Unknown], [one.clone(), Cell::Null]]);
-        let with_new_key = update(b"K\0\x02t\0\0\0\x011nN\0\x02t\0\0\0\x012u");
-        assert_eq!(with_new_key, [[one.clone(), Cell::Unknown], [two.clone(), Cell::Unknown]]);
-        let with_full_identity = update(b"O\0\x02nt\0\0\0\x012N\0\x02t\0\0\0\x011u");
-        assert_eq!(with_full_identity, [[Cell::Null, two.clone()], [one, two]]);
+        let needs = needs(&["k", "v"], &[]);
+        let with_same_key = update(b"N\0\x02t\0\0\0\x011n", &needs);
+        assert_eq!(with_same_key, [[text("1"), None], [text("1"), Some(Cell::Null)]]);
+        let with_new_key = update(b"K\0\x02t\0\0\0\x011nN\0\x02t\0\0\0\x012u", &needs);
+        assert_eq!(with_new_key, [[text("1"), None], [text("2"), Some(Cell::Unchanged)]]);
+        let with_full_identity = update(b"O\0\x02nt\0\0\0\x012N\0\x02t\0\0\0\x011u", &needs);
+        assert_eq!(with_full_identity, [[Some(Cell::Null), text("2")], [text("1"), text("2")]]);
+    }
+
+    #[test]
+    fn null_that_may_stand_for_a_default_is_unknown() {
+        let rows = update(b"O\0\x02t\0\0\0\x011nN\0\x02t\0\0\0\x011t\0\0\0\x012", &needs(&["k", "v"], &["v"]));
+        assert_eq!(rows, [[text("1"), None], [text("1"), text("2")]]);
+    }
+
+    #[test]
+    fn long_value_is_kept_only_as_a_digest_and_only_if_it_is_needed() {
+        let rows = [&b"N\0\x02t\0\0\0\x011t\0\x0f\x42\x40"[..], &vec![b'a'; 1_000_000]].concat();
+        let digest = "cdc76e5c9914fb9281a1c7e284d73e67f1809a48a497200e046d39ccc7112cd0";
+        assert_eq!(update(&rows, &needs(&["k", "v"], &[]))[1], [text("1"), Some(Cell::Digest(digest.into()))]);
+        assert_eq!(update(&rows, &needs(&["k"], &[]))[1], [text("1"), None]);
     }
 
     #[test]
     fn fuzz_decoder_survives_any_message() {
         let mut decoder = Decoder::default();
+        let needs = needs(&["k", "v"], &[]);
         let corpus = [TABLE, b"U\0\0\0\x01K\0\x02t\0\0\0\x011nN\0\x02t\0\0\0\x012u", b"T\0\0\0\x01\0\0\0\0\x01"];
         let cases = larder_core::testing::fuzz::cases(&corpus, 3_000);
-        let results = Vec::from_iter(cases.map(|case| decoder.decode(case.bytes.clone().into()).is_ok()));
+        let results = Vec::from_iter(cases.map(|case| decode(&mut decoder, &case.bytes, &needs).is_ok()));
         assert!(results.contains(&true) && results.contains(&false));
     }
 }

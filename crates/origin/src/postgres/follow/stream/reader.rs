@@ -6,16 +6,15 @@ use futures_util::{
     FutureExt, TryFutureExt,
     future::{join_all, try_join},
 };
-use larder_core::{
-    Excerpt,
-    internal::{CONFIRMATION_INTERVAL, FeedEvent},
-};
+use larder_core::{Excerpt, internal::CONFIRMATION_INTERVAL};
 use tokio::time::{Instant, sleep_until, timeout};
 use tokio_postgres::types::Type;
 
 use super::{
-    Audience, closed_error, moved_error,
+    Audience, READ_SETTINGS, closed_error, moved_error,
+    old_rows::OldRows,
     pgoutput::{Decoder, Message},
+    row::RowChange,
     subscriber::Subscriber,
     visibility::wait_until_visible,
     wire::{Replication, Streamed},
@@ -23,16 +22,20 @@ use super::{
 use crate::postgres::{
     follow::{
         FollowError,
-        server::{DirectConnection, check_standbys},
+        analysis::{Needs, merge_needs},
+        server::{DirectConnection, check_settings},
     },
     servers::CONNECT_TIME_MAX,
     tls::PostgresTls,
     watch::{CatalogWatch, Fingerprint, Fingerprinter},
 };
 
-/// A barrier must not wait for a standby. A lookup must not hold up the stream, and must fail if rows are hidden from it.
-const SESSION_SETTINGS: &str = "SET synchronous_commit = local; SET statement_timeout = '2s'; SET lock_timeout = '1s';
-    SET row_security = off; SET jit = off";
+/// A barrier must not wait for a standby.
+const BARRIER_SETTINGS: &str = "SET synchronous_commit = local";
+
+/// How many changes wait for their old rows at most, and how much memory they may take. One statement reads all of them.
+const BATCH_LEN_MAX: usize = 500;
+const BATCH_SIZE_MAX: usize = 1 << 20;
 
 /// The least time between two reports. Each costs queries and a round of calls to all members, however much it covers.
 const REPORT_INTERVAL: Duration = Duration::from_millis(8);
@@ -45,11 +48,16 @@ pub(super) struct StreamReader<'feed> {
     audience: &'feed mut Audience,
     replication: Replication,
     decoder: Decoder,
+    /// What the subscribers need of each table's rows.
+    needs: Needs,
+    /// The changes that have been read, but not given to the subscribers yet, and the memory that they take.
+    batch: Vec<RowChange>,
+    batch_size: usize,
+    old_rows: OldRows<'feed>,
     fingerprinter: Fingerprinter,
     /// Covers the queries of all subscribers, as of their last check.
     fingerprint: Option<Fingerprint>,
-    /// The transaction whose changes are being read.
-    open: Option<u32>,
+    is_in_transaction: bool,
     /// The transactions that have been read, but may not be visible yet.
     unseen: Vec<u32>,
     /// The content of the barrier that has not come back yet.
@@ -58,6 +66,13 @@ pub(super) struct StreamReader<'feed> {
     /// The positions in the WAL up to which the stream has been read, and up to which the server has been told so.
     received: u64,
     confirmed: u64,
+}
+
+/// What a reader does next.
+enum Step {
+    Renew,
+    Confirm,
+    Read,
 }
 
 impl From<io::Error> for FollowError {
@@ -74,8 +89,8 @@ impl<'feed> StreamReader<'feed> {
         tls: PostgresTls,
         audience: &'feed mut Audience,
     ) -> Result<Self, FollowError> {
-        control.client().batch_execute(SESSION_SETTINGS).await?;
-        let connecting = Replication::connect(&control.address, tls, &control.server);
+        control.client().batch_execute(&format!("{BARRIER_SETTINGS}; {READ_SETTINGS}")).await?;
+        let connecting = Replication::connect(&control.address, tls.clone(), &control.server);
         let mut replication = timeout(CONNECT_TIME_MAX, connecting).await.map_err(io::Error::from)??;
         let slot = format!("larder_{}", control.server.process);
         tokio::select! {
@@ -92,9 +107,13 @@ impl<'feed> StreamReader<'feed> {
             audience,
             replication,
             decoder: Decoder::default(),
+            needs: Needs::new(),
+            batch: Vec::new(),
+            batch_size: 0,
+            old_rows: OldRows::new(control, tls),
             fingerprinter: Fingerprinter::with_publication(control.client()).await?,
             fingerprint: None,
-            open: None,
+            is_in_transaction: false,
             unseen: Vec::new(),
             barrier: None,
             has_looked_up: false,
@@ -105,37 +124,47 @@ impl<'feed> StreamReader<'feed> {
 
     /// Runs until no subscriber is left.
     pub(super) async fn run(mut self) -> Result<(), FollowError> {
-        let (mut confirm_at, mut report_at) = (Instant::now(), Instant::now());
+        let mut confirm_at = Instant::now();
+        let mut report_at = Instant::now();
         loop {
-            let replication = &mut self.replication;
-            let next = async {
-                // Meanwhile the changes gather in the socket, where they cost nothing.
-                if Instant::now() < report_at {
-                    sleep_until(report_at).await;
+            match self.next_step(confirm_at, report_at).await? {
+                Step::Renew if self.old_rows.has_successor() => self.pass_barrier().await?,
+                Step::Renew => self.take_successor().await?,
+                Step::Confirm => {
+                    self.update_audience()?;
+                    if self.audience.subscribers.is_empty() {
+                        return Ok(self.replication.close().await?);
+                    }
+                    confirm_at = Instant::now() + CONFIRMATION_INTERVAL;
+                    self.confirm().await?;
                 }
-                replication.next().await
-            };
-            let streamed = tokio::select! {
-                biased;
-                () = sleep_until(confirm_at) => None,
-                () = self.audience.feed.hasten.notified() => None,
-                streamed = next => Some(streamed?),
-            };
-            if let Some(streamed) = streamed {
-                report_at = Instant::now() + REPORT_INTERVAL;
-                self.take_in(streamed).await?;
-                self.read_what_has_arrived(report_at).await?;
-                if self.audience.subscribers.iter().any(|subscriber| !subscriber.affected.is_empty()) {
-                    self.report().await?;
+                Step::Read => {
+                    report_at = Instant::now() + REPORT_INTERVAL;
+                    self.read_what_has_arrived(report_at).await?;
+                    if self.audience.subscribers.iter().any(|subscriber| !subscriber.affected.is_empty()) {
+                        self.report().await?;
+                    }
                 }
-                continue;
             }
-            self.update_audience()?;
-            if self.audience.subscribers.is_empty() {
-                return Ok(self.replication.close().await?);
+            self.old_rows.advance_to(self.received).await;
+        }
+    }
+
+    async fn next_step(&mut self, confirm_at: Instant, report_at: Instant) -> io::Result<Step> {
+        let renew_at = self.old_rows.renew_at();
+        let readable = async {
+            // Meanwhile the changes gather in the socket, where they cost nothing.
+            if Instant::now() < report_at {
+                sleep_until(report_at).await;
             }
-            confirm_at = Instant::now() + CONFIRMATION_INTERVAL;
-            self.confirm().await?;
+            self.replication.readable().await
+        };
+        tokio::select! {
+            biased;
+            () = sleep_until(renew_at.unwrap_or(confirm_at)), if renew_at.is_some() => Ok(Step::Renew),
+            () = sleep_until(confirm_at) => Ok(Step::Confirm),
+            () = self.audience.feed.hasten.notified() => Ok(Step::Confirm),
+            readable = readable => readable.map(|()| Step::Read),
         }
     }
 
@@ -150,7 +179,8 @@ impl<'feed> StreamReader<'feed> {
 
     /// Reports every commit from before this call, and tells the subscribers so.
     async fn confirm(&mut self) -> Result<(), FollowError> {
-        let (as_of, position) = (Instant::now(), self.received);
+        let as_of = Instant::now();
+        let position = self.received;
         self.check_catalog().await?;
         // Only positions from before that check are confirmed, so none can stand in for a synchronous standby's.
         self.confirmed = position;
@@ -166,7 +196,7 @@ impl<'feed> StreamReader<'feed> {
             }
         }
         for subscriber in &mut self.audience.subscribers {
-            subscriber.send(FeedEvent::Current(as_of)).await;
+            subscriber.confirm(as_of).await;
         }
         Ok(())
     }
@@ -175,7 +205,7 @@ impl<'feed> StreamReader<'feed> {
         let client = self.control.client();
         let all = CatalogWatch::union(self.audience.subscribers.iter().map(|it| &*it.analysis.watch));
         let ((), fingerprint) =
-            try_join(check_standbys(client), self.fingerprinter.take(client, &all).err_into()).await?;
+            try_join(check_settings(client), self.fingerprinter.take(client, &all).err_into()).await?;
         if self.fingerprint.as_ref() == Some(&fingerprint) {
             return Ok(());
         }
@@ -188,6 +218,18 @@ impl<'feed> StreamReader<'feed> {
             }
         }
         join_all(outdated).await;
+        self.needs = merge_needs(self.audience.subscribers.iter().map(|subscriber| &subscriber.query.needs));
+        self.old_rows.track(&self.needs);
+        // The held snapshot and the remembered rows may be from before a migration. Their successor takes over at the next
+        // barrier, and until then an outdated query invalidates everything, and a new one has nothing to invalidate.
+        self.take_successor().await
+    }
+
+    async fn take_successor(&mut self) -> Result<(), FollowError> {
+        if self.old_rows.renew_at().is_some() {
+            wait_until_visible(self.control.client(), &mut self.unseen).await?;
+            self.old_rows.take_successor().await;
+        }
         Ok(())
     }
 
@@ -199,56 +241,79 @@ impl<'feed> StreamReader<'feed> {
         let emit = "SELECT pg_logical_emit_message(true, 'larder', $1)";
         self.control.client().execute_typed(emit, &[(&content, Type::TEXT)]).await?;
         self.barrier = Some(content);
-        while self.barrier.is_some() || self.open.is_some() {
+        while self.barrier.is_some() || self.is_in_transaction {
             self.read_next().await?;
         }
+        self.apply_batch().await;
+        self.old_rows.advance_to(self.received).await;
         self.report().await
     }
 
     /// Stops only between two transactions, so that a large one becomes a single invalidation of the group.
     async fn read_what_has_arrived(&mut self, deadline: Instant) -> Result<(), FollowError> {
-        loop {
-            while self.open.is_some() {
-                self.read_next().await?;
-            }
-            let arrived = (Instant::now() < deadline).then(|| self.replication.next().now_or_never());
-            let Some(streamed) = arrived.flatten() else { return Ok(()) };
-            self.take_in(streamed?).await?;
+        self.read_next().await?;
+        while self.is_in_transaction || Instant::now() < deadline && self.has_arrived()? {
+            self.read_next().await?;
         }
+        self.apply_batch().await;
+        Ok(())
+    }
+
+    fn has_arrived(&mut self) -> io::Result<bool> {
+        Ok(self.replication.readable().now_or_never().transpose()?.is_some())
     }
 
     async fn read_next(&mut self) -> Result<(), FollowError> {
-        let streamed = timeout(SILENCE_MAX, self.replication.next()).await.map_err(io::Error::from)??;
-        self.take_in(streamed).await
+        let message = timeout(SILENCE_MAX, self.read_message()).await.map_err(io::Error::from)??;
+        match message {
+            Message::Begin => self.is_in_transaction = true,
+            Message::Commit { end, writer } => {
+                self.is_in_transaction = false;
+                // Even a commit that no query needs is awaited in the end, because a newcomer's query may need it.
+                self.unseen.extend(writer);
+                self.received = self.received.max(end);
+            }
+            Message::Row(change) => {
+                self.batch_size += change.size();
+                self.batch.push(change);
+                if self.batch.len() >= BATCH_LEN_MAX || self.batch_size >= BATCH_SIZE_MAX {
+                    self.apply_batch().await;
+                }
+            }
+            Message::Truncate { tables } => {
+                for subscriber in &mut self.audience.subscribers {
+                    subscriber.affected.add_truncation(&subscriber.query, &tables);
+                }
+            }
+            Message::Emitted(content) => drop(self.barrier.take_if(|barrier| *content == **barrier)),
+            Message::Other => {}
+        }
+        Ok(())
     }
 
-    async fn take_in(&mut self, streamed: Streamed) -> Result<(), FollowError> {
-        let data = match streamed {
-            Streamed::Data(data) => data,
+    async fn read_message(&mut self) -> io::Result<Message> {
+        match self.replication.next().await? {
+            Streamed::Data(mut data) => return self.decoder.decode(&mut data, &self.needs).await,
             Streamed::Keepalive { position, wants_reply } => {
                 self.received = self.received.max(position);
                 if wants_reply {
                     self.replication.confirm(self.confirmed).await?;
                 }
-                return Ok(());
             }
-        };
-        let subscribers = self.audience.subscribers.iter_mut();
-        match self.decoder.decode(data)? {
-            Message::Begin { transaction } => self.open = Some(transaction),
-            Message::Commit { end } => {
-                // Even a commit that no query needs is awaited in the end, because a newcomer's query may need it.
-                self.unseen.extend(self.open.take());
-                self.received = self.received.max(end);
-            }
-            Message::Row(change) => subscribers.for_each(|it| it.affected.add_change(&it.query.rules, &change)),
-            Message::Truncate { tables } => {
-                subscribers.for_each(|it| it.affected.add_truncation(&it.query.rules, &tables));
-            }
-            Message::Emitted(content) => drop(self.barrier.take_if(|barrier| content == *barrier)),
-            Message::Other => {}
+            Streamed::Other => {}
         }
-        Ok(())
+        Ok(Message::Other)
+    }
+
+    /// Finds the old rows of the waiting changes, and applies the subscribers' rules to them.
+    async fn apply_batch(&mut self) {
+        self.old_rows.complete(&mut self.batch, &self.needs).await;
+        for change in self.batch.drain(..) {
+            for subscriber in &mut self.audience.subscribers {
+                subscriber.affected.add_change(&subscriber.query.rules, &change);
+            }
+        }
+        self.batch_size = 0;
     }
 
     async fn report(&mut self) -> Result<(), FollowError> {

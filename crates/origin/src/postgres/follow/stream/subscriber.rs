@@ -6,7 +6,7 @@ use std::{
 };
 
 use larder_core::{LogLimit, changes::Changed, internal::FeedEvent};
-use tokio::sync::mpsc;
+use tokio::{sync::mpsc, time::Instant};
 use tokio_postgres::Client;
 
 use super::{affected::Affected, moved_error};
@@ -32,6 +32,8 @@ pub(super) struct Subscriber {
     pub(super) query: Arc<AnalysedQuery>,
     /// What has not been reported yet.
     pub(super) affected: Affected,
+    /// Whether the query's hazards have been sent since it was last analysed.
+    has_sent_hazards: bool,
     /// `None` once the subscription has ended.
     events: Option<mpsc::Sender<Result<FeedEvent, FollowError>>>,
 }
@@ -39,7 +41,17 @@ pub(super) struct Subscriber {
 impl Subscriber {
     pub(super) fn new(analyser: Arc<Analyser>, analysis: Analysis) -> Result<(Self, Events), FollowError> {
         let (query, (sender, events)) = (analysis.followable()?, mpsc::channel(QUEUED_EVENTS_MAX));
-        Ok((Self { analyser, analysis, query, affected: Affected::default(), events: Some(sender) }, events))
+        Ok((
+            Self {
+                analyser,
+                analysis,
+                query,
+                affected: Affected::default(),
+                has_sent_hazards: false,
+                events: Some(sender),
+            },
+            events,
+        ))
     }
 
     pub(super) fn has_ended(&self) -> bool {
@@ -51,7 +63,16 @@ impl Subscriber {
         self.query.rules.iter().filter_map(|rule| Some(rule.lookup.as_ref()?.steps.len())).max().unwrap_or(0)
     }
 
-    pub(super) async fn send(&mut self, event: FeedEvent) {
+    /// Says that all commits before `as_of` have been reported.
+    pub(super) async fn confirm(&mut self, as_of: Instant) {
+        self.send(FeedEvent::Current(as_of)).await;
+        if !self.has_sent_hazards {
+            self.has_sent_hazards = true;
+            self.send(FeedEvent::Hazards(self.query.hazards())).await;
+        }
+    }
+
+    async fn send(&mut self, event: FeedEvent) {
         if let Some(events) = &self.events
             && events.send(Ok(event)).await.is_err()
         {
@@ -93,6 +114,7 @@ impl Subscriber {
             analysis.and_then(|it| if it.session == self.analysis.session { Ok(it) } else { Err(moved_error()) });
         // This also discards the pending lookups, which refer to the former rules.
         self.affected.add_everything();
+        self.has_sent_hazards = false;
         match analysis.and_then(|analysis| Ok((analysis.followable()?, analysis))) {
             Ok(followable) => (self.query, self.analysis) = followable,
             Err(error) => {

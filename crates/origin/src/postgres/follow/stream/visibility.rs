@@ -8,7 +8,7 @@ use tokio::time::{Instant, sleep};
 use tokio_postgres::Client;
 
 use crate::postgres::{
-    follow::{FollowError, server::check_standbys},
+    follow::{FollowError, server::check_settings},
     pooler::query_text,
 };
 
@@ -23,7 +23,7 @@ pub(super) async fn wait_until_visible(client: &Client, transactions: &mut Vec<u
     let began = Instant::now();
     while !transactions.is_empty() {
         let snapshot = query_text(client, "SELECT pg_current_snapshot()").await?.unwrap_or_default();
-        let snapshot = Snapshot::parse(&snapshot).ok_or_else(|| io::Error::other("a snapshot is not understood"))?;
+        let snapshot = Snapshot::parse(&snapshot)?;
         transactions.retain(|transaction| !snapshot.shows(*transaction));
         if began.elapsed() > INVISIBLE_TIME_MAX {
             let message =
@@ -32,7 +32,7 @@ pub(super) async fn wait_until_visible(client: &Client, transactions: &mut Vec<u
         }
         if !transactions.is_empty() {
             // The commit may be waiting for this very stream.
-            check_standbys(client).await?;
+            check_settings(client).await?;
             sleep((began.elapsed() / 4).min(VISIBILITY_PAUSE_MAX)).await;
         }
     }
@@ -40,20 +40,24 @@ pub(super) async fn wait_until_visible(client: &Client, transactions: &mut Vec<u
 }
 
 /// The stream has only the lower 32 bits of a transaction's ID, which wrap around.
-struct Snapshot {
+#[derive(PartialEq, Eq)]
+pub(super) struct Snapshot {
     end: u32,
     running: Vec<u32>,
 }
 
 impl Snapshot {
     /// Parses `xmin:xmax:running,…`.
-    fn parse(text: &str) -> Option<Self> {
+    pub(super) fn parse(text: &str) -> io::Result<Self> {
         let ids = text.split([':', ',']).skip(1).filter(|id| !id.is_empty());
-        let mut ids = ids.map(|id| u32::try_from(id.parse::<u64>().ok()? & u64::from(u32::MAX)).ok());
-        Some(Self { end: ids.next()??, running: ids.collect::<Option<_>>()? })
+        let ids = ids.map(|id| u32::try_from(id.parse::<u64>().ok()? & u64::from(u32::MAX)).ok());
+        match ids.collect::<Option<Vec<_>>>().as_deref() {
+            Some([end, running @ ..]) => Ok(Self { end: *end, running: running.to_vec() }),
+            _ => Err(io::Error::other("a snapshot is not understood")),
+        }
     }
 
-    fn shows(&self, transaction: u32) -> bool {
+    pub(super) fn shows(&self, transaction: u32) -> bool {
         transaction.wrapping_sub(self.end).cast_signed() < 0 && !self.running.contains(&transaction)
     }
 }

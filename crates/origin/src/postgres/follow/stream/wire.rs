@@ -8,10 +8,10 @@ use postgres_protocol::{
         md5_hash,
         sasl::{ChannelBinding, SCRAM_SHA_256, SCRAM_SHA_256_PLUS, ScramSha256},
     },
-    message::{backend::Header, frontend},
+    message::frontend,
 };
 use tokio::{
-    io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt},
+    io::{AsyncBufRead, AsyncBufReadExt, AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader, Take},
     net::{TcpStream, UnixStream},
 };
 use tokio_postgres::{
@@ -20,6 +20,7 @@ use tokio_postgres::{
     tls::{MakeTlsConnect, TlsConnect},
 };
 
+use super::row::TEXT_SETTINGS;
 use crate::postgres::{
     follow::server::{STREAM_NAME, ServerState},
     tls::PostgresTls,
@@ -30,38 +31,43 @@ const DEFAULT_PORT: u16 = 5432;
 /// How much is read from the socket at once.
 const READ_LEN: usize = 64 << 10;
 
-trait Socket: AsyncRead + AsyncWrite + Unpin + Send + Sync {}
+/// How much is kept of a message that is not part of the stream, such as an error.
+const REPLY_LEN_MAX: u64 = 64 << 10;
+
+pub(super) trait Socket: AsyncRead + AsyncWrite + Unpin + Send + Sync {}
 
 impl<S: AsyncRead + AsyncWrite + Unpin + Send + Sync> Socket for S {}
 
 pub(super) struct Replication {
-    socket: Box<dyn Socket>,
-    input: BytesMut,
+    socket: BufReader<Box<dyn Socket>>,
 }
 
+/// The part of a message that has not been read yet.
+type MessageBody<'socket> = Take<&'socket mut BufReader<Box<dyn Socket>>>;
+
 /// What the server sends once it streams.
-pub(super) enum Streamed {
-    /// A message of the output plugin.
-    Data(Bytes),
+pub(super) enum Streamed<'socket> {
+    /// A message of the output plugin, which must be read to its end.
+    Data(MessageBody<'socket>),
     /// The server has sent all changes before `position`.
     Keepalive { position: u64, wants_reply: bool },
+    /// A notice or a changed setting.
+    Other,
 }
 
 impl Replication {
     /// Logs in as the connection did that has found `server` at `address`.
     pub(super) async fn connect(address: &Config, tls: PostgresTls, server: &ServerState) -> io::Result<Self> {
         let (socket, binding) = secure(open_socket(address).await?, address, tls).await?;
-        let mut this = Self { socket, input: BytesMut::new() };
+        let mut this = Self { socket: BufReader::with_capacity(READ_LEN, socket) };
         let parameters = [
             ("user", server.user.as_str()),
             ("database", server.database.as_str()),
             ("replication", "database"),
             ("application_name", STREAM_NAME),
             ("client_encoding", "UTF8"),
-            // Otherwise a small change to a float could look like none.
-            ("extra_float_digits", "3"),
         ];
-        this.send(|output| frontend::startup_message(parameters, output)).await?;
+        this.send(|output| frontend::startup_message(parameters.into_iter().chain(TEXT_SETTINGS), output)).await?;
         this.authenticate(address, &server.user, binding).await?;
         this.skip_to(b'Z').await?;
         Ok(this)
@@ -78,17 +84,30 @@ impl Replication {
         self.skip_to(b'W').await
     }
 
-    /// Nothing is lost if this is cancelled.
-    pub(super) async fn next(&mut self) -> io::Result<Streamed> {
+    /// Waits until the next message has begun to arrive. Nothing is lost if this is cancelled.
+    pub(super) async fn readable(&mut self) -> io::Result<()> {
+        self.socket.fill_buf().await.map(drop)
+    }
+
+    pub(super) async fn next(&mut self) -> io::Result<Streamed<'_>> {
         /// The two positions and the time before the plugin's message.
         const DATA_HEADER_LEN: usize = 24;
-        let (tag, mut body) = self.receive().await?;
-        match (tag, body.try_get_u8()) {
-            (b'd', Ok(b'w')) if body.len() >= DATA_HEADER_LEN => Ok(Streamed::Data(body.split_off(DATA_HEADER_LEN))),
-            (b'd', Ok(b'k')) => {
-                Ok(Streamed::Keepalive { position: body.try_get_u64()?, wants_reply: body.ends_with(&[1]) })
+        let (tag, mut body) = self.read_header().await?;
+        if tag != b'd' {
+            let reply = read_reply(tag, body).await?;
+            return reply.map_or(Ok(Streamed::Other), |_| Err(io::Error::other("the server has ended it")));
+        }
+        match body.read_u8().await? {
+            b'w' => {
+                body.read_exact(&mut [0; DATA_HEADER_LEN]).await?;
+                Ok(Streamed::Data(body))
             }
-            _ => Err(io::Error::other("the server has ended it")),
+            b'k' => {
+                let position = body.read_u64().await?;
+                let _time = body.read_u64().await?;
+                Ok(Streamed::Keepalive { position, wants_reply: body.read_u8().await? == 1 })
+            }
+            _ => Err(io::Error::other("the server has sent a message that is not understood")),
         }
     }
 
@@ -154,28 +173,50 @@ impl Replication {
 
     /// Returns the tag and the body of the next message that is neither a notice nor a changed setting.
     async fn receive(&mut self) -> io::Result<(u8, Bytes)> {
-        const HEADER_LEN: usize = 5;
         loop {
-            // The length includes itself, but not the tag.
-            let next =
-                Header::parse(&self.input)?.map(|header| (header.tag(), header.len().cast_unsigned() as usize + 1));
-            if let Some((tag, len)) = next.filter(|(_, len)| *len <= self.input.len()) {
-                let body = self.input.split_to(len).freeze().split_off(HEADER_LEN);
-                match tag {
-                    b'E' => return Err(server_error(&body)),
-                    b'N' | b'S' => continue,
-                    _ => return Ok((tag, body)),
-                }
-            }
-            if self.input.is_empty() && self.input.capacity() > 2 * READ_LEN {
-                // Frees the room that a large row has taken.
-                self.input = BytesMut::new();
-            }
-            self.input.reserve(READ_LEN);
-            if self.socket.read_buf(&mut self.input).await? == 0 {
-                return Err(io::Error::new(ErrorKind::UnexpectedEof, "the server has closed the connection"));
+            let (tag, body) = self.read_header().await?;
+            if let Some(reply) = read_reply(tag, body).await? {
+                return Ok((tag, reply));
             }
         }
+    }
+
+    async fn read_header(&mut self) -> io::Result<(u8, MessageBody<'_>)> {
+        if self.socket.fill_buf().await?.is_empty() {
+            return Err(io::Error::new(ErrorKind::UnexpectedEof, "the server has closed the connection"));
+        }
+        let tag = self.socket.read_u8().await?;
+        // The length includes itself.
+        let len = self.socket.read_u32().await?.saturating_sub(4);
+        Ok((tag, (&mut self.socket).take(len.into())))
+    }
+}
+
+/// Reads `data` to its end without holding more of it than its buffer does.
+pub(super) async fn read_chunks(
+    data: &mut (impl AsyncBufRead + Unpin),
+    mut take_in: impl FnMut(&[u8]),
+) -> io::Result<()> {
+    loop {
+        let chunk = data.fill_buf().await?;
+        let len = chunk.len();
+        if len == 0 {
+            return Ok(());
+        }
+        take_in(chunk);
+        data.consume(len);
+    }
+}
+
+/// Fails for an error, and returns `None` for a notice or a changed setting.
+async fn read_reply(tag: u8, mut body: MessageBody<'_>) -> io::Result<Option<Bytes>> {
+    let mut reply = Vec::new();
+    (&mut body).take(REPLY_LEN_MAX).read_to_end(&mut reply).await?;
+    read_chunks(&mut body, |_| {}).await?;
+    match tag {
+        b'E' => Err(server_error(&reply)),
+        b'N' | b'S' => Ok(None),
+        _ => Ok(Some(reply.into())),
     }
 }
 

@@ -1,20 +1,6 @@
 //! Each test forces the order of events in which one guard is needed.
 
-use larder_testkit::loopback::free_address;
-use tokio_postgres::{Client, NoTls};
-
 use super::*;
-use crate::loads::load;
-
-async fn connect(url: &str) -> Client {
-    let (client, connection) = tokio_postgres::connect(url, NoTls).await.unwrap();
-    tokio::spawn(connection);
-    client
-}
-
-async fn wait_for_row(admin: &Admin, from: &str) {
-    poll_until(TIMEOUT, from, async || count(admin, from) > 0).await;
-}
 
 async fn set_standby_names(admin: &Admin, names: &str) {
     admin.run(&format!("ALTER SYSTEM SET synchronous_standby_names = '{names}'"));
@@ -32,12 +18,25 @@ async fn query_whose_result_can_change_by_itself_is_refused() {
         CREATE AGGREGATE total(int) (sfunc = add, stype = int);
         CREATE VIEW recent AS SELECT id FROM products WHERE now() > '2020-01-01';
         CREATE VIEW live AS SELECT id FROM products WHERE 'now'::text::date > '2020-01-01';
-        CREATE MATERIALIZED VIEW frozen AS TABLE products; CREATE UNLOGGED TABLE scratch (id int); CREATE SEQUENCE counter",
+        CREATE MATERIALIZED VIEW frozen AS TABLE products; CREATE UNLOGGED TABLE scratch (id int); CREATE SEQUENCE counter;
+        CREATE TYPE stamped AS (number int, at timestamptz); CREATE VIEW launched AS SELECT 'today'::date AS day",
     );
     for (select, cause) in [
         ("SELECT CURRENT_DATE FROM products", "reads the clock"),
         ("SELECT id FROM recent", "reads the clock with now()"),
         ("SELECT 'Today 08:00'::timestamp FROM products", "reads the clock with 'today'"),
+        ("SELECT 'now()'::timestamptz FROM products", "reads the clock with 'now'"),
+        ("SELECT 'é', timestamp '08:00 (tomorrow)' FROM products", "reads the clock with 'tomorrow'"),
+        ("SELECT '{2020-01-01,yesterday}'::date[] FROM products", "reads the clock with 'yesterday'"),
+        ("SELECT '{[today,)}'::datemultirange FROM products", "reads the clock with 'today'"),
+        ("SELECT '(1,now)'::stamped FROM products", "reads the clock with 'now'"),
+        ("SELECT $$now$$::date FROM products", "may read the clock"),
+        (r"SELECT E'n\157w'::date FROM products", "may read the clock"),
+        ("SELECT 'n'\n'ow'::date FROM products", "may read the clock"),
+        ("SELECT name::date FROM products", "parses text as a date"),
+        ("SELECT jsonb_populate_record(NULL::stamped, name::jsonb) FROM products", "parses text as a date"),
+        ("SELECT at FROM products, jsonb_to_record(name::jsonb) AS parsed (at date)", "parses text as a date"),
+        ("SELECT '08:00+01'::timetz AT TIME ZONE 'Europe/Oslo' FROM products", "calls timezone()"),
         ("SELECT 'now'::text::date FROM products", "reads the clock with 'now'"),
         ("SELECT id FROM live", "reads the clock with 'now'"),
         ("SELECT random() FROM products", "calls random()"),
@@ -53,34 +52,9 @@ async fn query_whose_result_can_change_by_itself_is_refused() {
         let error = origin(&server.url(), &format!("{select} WHERE id = $1")).check().await.unwrap_err();
         assert!(error.message().contains(cause), "{select}: {error}");
     }
-    let harmless = "SELECT id || name, to_char(views, '9'), CURRENT_USER, jsonb_build_object('at', 'now') FROM products WHERE id = $1";
+    let harmless = "SELECT id || name, to_char(views, '9'), CURRENT_USER, jsonb_build_object('at', 'now'),
+        '2020-01-01'::date, NULL::date AS never, day, to_date(name, 'YYYY') FROM products, launched WHERE id = $1";
     assert_eq!(origin(&server.url(), harmless).check().await, Ok(true));
-}
-
-#[tokio::test]
-#[ignore = "needs postgres"]
-async fn changed_definition_invalidates_the_group() {
-    let (server, admin) = start_with(
-        "CREATE TYPE mood AS ENUM ('sad'); CREATE FUNCTION f(int) RETURNS int IMMUTABLE RETURN $1; CREATE SCHEMA larder;
-        CREATE TABLE public.t (id int, v int, mood mood) PARTITION BY LIST (id); CREATE TABLE public.t1 PARTITION OF public.t DEFAULT;
-        CREATE TABLE public.t2 (LIKE public.t); CREATE VIEW public.shown AS SELECT id, f(v), mood FROM public.t;
-        CREATE PUBLICATION larder FOR ALL TABLES",
-    );
-    let mut feed = Feed::of(&origin(&server.url(), "SELECT * FROM shown WHERE id = $1")).await.unwrap();
-    for migration in [
-        "CREATE OR REPLACE FUNCTION public.f(int) RETURNS int IMMUTABLE RETURN 2 * $1",
-        "CREATE OR REPLACE VIEW public.shown AS SELECT id, 1 AS f, mood FROM t",
-        "ALTER TYPE mood RENAME VALUE 'sad' TO 'glad'",
-        "ALTER TABLE t ATTACH PARTITION t2 FOR VALUES IN (2)",
-        "ALTER TABLE t DETACH PARTITION t2",
-        "ALTER TABLE t ALTER v TYPE int USING v * 100",
-        "ALTER VIEW shown RENAME TO former; CREATE VIEW public.shown AS TABLE t2",
-        "CREATE TABLE larder.shown (id int)",
-    ] {
-        admin.run(migration);
-        assert_eq!(feed.sync().await.unwrap(), "all", "{migration}");
-        assert_eq!(feed.sync().await.unwrap(), "", "{migration}");
-    }
 }
 
 #[tokio::test]
@@ -90,11 +64,11 @@ async fn query_is_not_followed_while_changes_could_be_missed() {
     let origin = origin(&server.url(), LIST);
     for (change, cause, repair) in [
         (
-            "ALTER TABLE prices RENAME TO former; CREATE TABLE prices (LIKE former)",
+            "ALTER TABLE prices RENAME TO former; CREATE TABLE prices (LIKE former INCLUDING ALL)",
             "public.prices is not published",
             "",
         ),
-        ("ALTER PUBLICATION larder SET (publish = 'insert')", "must publish", "DROP PUBLICATION larder"),
+        ("ALTER PUBLICATION larder SET (publish = 'insert')", "SET (publish = ", "DROP PUBLICATION larder"),
         ("ALTER PUBLICATION larder SET TABLE prices, products WHERE (id > 1)", "only some rows", ""),
     ] {
         let mut feed = Feed::after_set_up(&admin, &origin).await;
@@ -154,7 +128,7 @@ async fn stream_ends_if_an_invisible_commit_may_be_waiting_for_it() {
     let writer = connect(&server.url()).await;
     tokio::spawn(async move { while writer.batch_execute("UPDATE products SET name = name || '!'").await.is_ok() {} });
     wait_for_row(&admin, "pg_stat_activity WHERE wait_event = 'SyncRep'").await;
-    wait_for_row(&admin, "pg_stat_activity WHERE query = 'SELECT pg_current_snapshot()' OR query LIKE 'SHOW sync%'")
+    wait_for_row(&admin, "pg_stat_activity WHERE query SIMILAR TO 'SELECT (pg_current_snapshot|current_setting)%'")
         .await;
     set_standby_names(&admin, "*").await;
     let error = feed.sync().await.unwrap_err();
@@ -178,7 +152,8 @@ async fn abandoned_subscription_frees_its_slot_while_a_transaction_is_open() {
 #[tokio::test]
 #[ignore = "needs postgres"]
 async fn value_from_another_search_path_is_not_cached_until_that_is_followed() {
-    let (server, admin) = start_with(&format!("{SHOP}; CREATE SCHEMA v2; CREATE TABLE v2.prices (LIKE prices)"));
+    let (server, admin) =
+        start_with(&format!("{SHOP}; CREATE SCHEMA v2; CREATE TABLE v2.prices (LIKE prices INCLUDING ALL)"));
     let origin = origin(&server.url(), LIST);
     origin.query_feed().unwrap().cache_only_from(Feed::after_set_up(&admin, &origin).await.0.server);
     admin.run("ALTER ROLE larder SET search_path = v2, public");
@@ -216,23 +191,4 @@ async fn failed_lookup_invalidates_the_group() {
     admin.run("UPDATE prices SET cents = 9");
     admin.run("BEGIN; LOCK products");
     assert_eq!(feed.sync().await.unwrap(), "all");
-}
-
-#[tokio::test]
-#[ignore = "needs postgres"]
-async fn values_of_a_standby_or_another_server_are_not_cached() {
-    let primary = PostgresServer::start_primary(free_address());
-    primary.admin().run(SHOP);
-    let standby = primary.start_standby(free_address());
-    let [primary_url, standby_url] =
-        [&primary, &standby].map(|it| format!("{} port={}", it.url(), it.address().port()));
-    let error = PostgresOrigin::new(config(&standby_url, LIST).listen_url(&primary_url)).unwrap().check().await;
-    assert!(error.unwrap_err().message().contains("standby"));
-
-    let origin = origin(&primary_url, LIST);
-    let server = Feed::after_set_up(&primary.admin(), &origin).await.0.server;
-    for (followed, ttl) in [(server, None), (server + 1, Some(Duration::ZERO))] {
-        origin.query_feed().unwrap().cache_only_from(followed);
-        assert_eq!(load(&origin, "7:EUR:0").await.unwrap().ttl, ttl);
-    }
 }

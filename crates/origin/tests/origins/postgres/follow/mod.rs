@@ -1,13 +1,16 @@
 //! Tests the feed of a followed query, without a cache.
 
+mod catalog;
 mod guards;
+mod moves;
+mod old_rows;
 mod setup;
 
 use std::time::Duration;
 
 use futures_util::StreamExt;
 use larder_core::{
-    Loader,
+    Found, Loader,
     changes::Changed,
     internal::{FeedEvent, QuerySubscription},
 };
@@ -18,8 +21,10 @@ use larder_testkit::{
     servers::postgres::{Admin, LOGICAL_SETTINGS, PostgresServer},
 };
 use tokio::time::{Instant, timeout};
+use tokio_postgres::{Client, NoTls};
 
 use super::pooled::PgBouncer;
+use crate::loads::load;
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -56,6 +61,35 @@ fn count(admin: &Admin, from: &str) -> u64 {
     admin.run_with(&format!("SELECT $1::int FROM {from}"), vec![Box::new(1)])
 }
 
+async fn connect(url: &str) -> Client {
+    let (client, connection) = tokio_postgres::connect(url, NoTls).await.unwrap();
+    tokio::spawn(connection);
+    client
+}
+
+async fn wait_for_row(admin: &Admin, from: &str) {
+    poll_until(TIMEOUT, from, async || count(admin, from) > 0).await;
+}
+
+fn url_of(server: &PostgresServer, user: &str) -> String {
+    server.url().replace("user=larder", &format!("user={user}"))
+}
+
+fn has_version(admin: &Admin, major: u32) -> bool {
+    count(admin, &format!("current_setting('server_version_num') number WHERE number::int >= {major}0000")) == 1
+}
+
+async fn explanation(url: &str, select: &str) -> String {
+    origin(url, select).explain().await.unwrap().to_string()
+}
+
+/// Loads a key as a group does that has been emptied `generation` times.
+async fn load_text(origin: &PostgresOrigin, generation: u64, key: &str) -> String {
+    origin.query_feed().unwrap().begin_load(generation);
+    let Found::Value(value) = load(origin, key).await.unwrap().found else { panic!("{key} is not found") };
+    String::from_utf8_lossy(&value).into_owned()
+}
+
 struct Feed(QuerySubscription);
 
 impl Feed {
@@ -86,7 +120,7 @@ impl Feed {
                     Changed::Everything => "all".to_owned(),
                 })),
                 FeedEvent::Current(as_of) if as_of >= began => break,
-                FeedEvent::Current(_) => {}
+                FeedEvent::Current(_) | FeedEvent::Hazards(_) => {}
             }
         }
         names.sort();

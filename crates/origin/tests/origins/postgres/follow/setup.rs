@@ -1,19 +1,38 @@
 //! Tests the explanation, and that its statements can't harm the application.
 
+use larder_core::internal::QueryHazard;
 use larder_testkit::servers::postgres::psql;
 
 use super::*;
 
 const SELECT: &str = "SELECT v FROM t WHERE id = $1";
 
-fn has_full_identity(admin: &Admin) -> bool {
-    count(admin, "pg_class WHERE relname = 't' AND relreplident = 'f'") == 1
+/// Runs a query's statements one by one, as `psql` does even after an error. Returns the first error.
+async fn set_up_as(server: &PostgresServer, user: &str, select: &str) -> Option<String> {
+    let statements = Explanation::setup_sql([&origin(&server.url(), select).explain().await.unwrap()]);
+    let (checks, calls) = statements.split_once("END $setup$;").unwrap();
+    let client = connect(&url_of(server, user)).await;
+    let mut first_error = client.batch_execute(&format!("{checks}END $setup$")).await.err();
+    for call in calls.lines() {
+        first_error = first_error.or(client.batch_execute(call).await.err());
+    }
+    first_error.map(|error| error.as_db_error().unwrap().message().to_owned())
+}
+
+/// Returns the hazards that a feed reports next.
+async fn hazards(feed: &mut Feed) -> Vec<QueryHazard> {
+    loop {
+        if let FeedEvent::Hazards(hazards) = feed.next().await.unwrap() {
+            return hazards;
+        }
+    }
 }
 
 #[tokio::test]
 #[ignore = "needs postgres"]
 async fn explanation_names_what_each_table_invalidates_and_what_is_missing() {
-    let (server, admin) = start_with(&format!("{SHOP}; ALTER TABLE products DROP CONSTRAINT products_pkey"));
+    let (server, admin) =
+        start_with(&format!("{SHOP}; ALTER TABLE products DROP CONSTRAINT products_pkey, REPLICA IDENTITY FULL"));
     let origin = origin(&server.url(), LIST);
     let told = origin.explain().await.unwrap().to_string();
     for sentence in [
@@ -42,47 +61,182 @@ async fn statements_only_add_and_can_be_run_again() {
 
 #[tokio::test]
 #[ignore = "needs postgres"]
-async fn table_whose_updates_would_fail_keeps_its_identity() {
+async fn later_migrations_leave_the_updates_of_a_followed_table_working() {
+    let (server, admin) = start_with("CREATE TABLE t (id int PRIMARY KEY, v int); INSERT INTO t VALUES (1, 1)");
+    set_up(&admin, &origin(&server.url(), "SELECT id FROM t WHERE v = $1")).await;
+    admin.run("ALTER TABLE t ADD w int GENERATED ALWAYS AS (v + 1) STORED");
+    admin.run("CREATE PUBLICATION whole FOR TABLE t; CREATE PUBLICATION narrow FOR TABLE t (id)");
+    assert_eq!(psql(&server.url(), "UPDATE t SET v = 2").as_deref(), Some("UPDATE 1"));
+}
+
+#[tokio::test]
+#[ignore = "needs postgres"]
+async fn owner_needs_no_superuser_and_a_missing_privilege_leaves_nothing_half_done() {
+    let (server, admin) = start_with(&format!("{SHOP}; CREATE ROLE app LOGIN; ALTER TABLE prices OWNER TO app"));
+    for (cause, grant) in [
+        ("GRANT CREATE ON DATABASE postgres TO app", "GRANT CREATE ON DATABASE postgres TO app"),
+        ("only the owner of products", "ALTER TABLE products OWNER TO app; CREATE PUBLICATION larder"),
+        ("only the owner of the publication", "DROP PUBLICATION larder"),
+    ] {
+        let publications = count(&admin, "pg_publication");
+        let error = set_up_as(&server, "app", LIST).await.unwrap();
+        assert!(error.contains(cause), "{error}");
+        assert_eq!([count(&admin, "pg_publication"), count(&admin, "pg_publication_rel")], [publications, 0]);
+        admin.run(grant);
+    }
+    for _ in 0..2 {
+        assert_eq!(set_up_as(&server, "app", LIST).await, None);
+    }
+    Feed::of(&origin(&server.url(), LIST)).await.unwrap();
+}
+
+#[tokio::test]
+#[ignore = "needs postgres"]
+async fn later_partition_needs_no_second_run_if_it_inherits_a_key() {
     let (server, admin) = start_with("");
-    let is_18 = count(&admin, "current_setting('server_version_num') number WHERE number::int >= 180000") == 1;
-    let origin = origin(&server.url(), SELECT);
-    let generated = "w int GENERATED ALWAYS AS (v + 1) STORED";
-    let mut cases = vec![
-        ("CREATE TABLE t (id int, v int)".to_owned(), true),
-        ("CREATE TABLE t (id int PRIMARY KEY, v int); CREATE PUBLICATION other FOR TABLE t (id)".to_owned(), false),
-        (
-            "CREATE TABLE root (id int PRIMARY KEY, v int) PARTITION BY LIST (id); CREATE TABLE t PARTITION OF root DEFAULT;
-            CREATE PUBLICATION other FOR TABLE root (id) WITH (publish_via_partition_root)"
-                .to_owned(),
-            false,
-        ),
-        (format!("CREATE TABLE t (id int PRIMARY KEY, v int, {generated}); CREATE PUBLICATION other FOR TABLE t"), !is_18),
-    ];
-    cases.extend(
-        is_18.then(|| ("CREATE TABLE t (id int PRIMARY KEY, v int, w int GENERATED ALWAYS AS (v))".to_owned(), false)),
-    );
-    for (schema, is_full) in cases {
+    for (key, expected) in [("PRIMARY KEY", Some("2")), ("", None)] {
         admin.run(&format!(
-            "DROP TABLE IF EXISTS root, t; DROP PUBLICATION IF EXISTS other; {schema}; INSERT INTO t VALUES (1, 1)"
+            "DROP TABLE IF EXISTS t; CREATE TABLE t (id int {key}, v int) PARTITION BY LIST (id);
+            CREATE TABLE t1 PARTITION OF t FOR VALUES IN (1); ALTER TABLE t1 REPLICA IDENTITY FULL"
         ));
-        let mut feed = Feed::after_set_up(&admin, &origin).await;
-        assert_eq!(has_full_identity(&admin), is_full, "{schema}");
-        admin.run("UPDATE t SET v = 2");
-        assert_eq!(feed.sync().await.unwrap(), "1", "{schema}");
+        let mut feed = Feed::after_set_up(&admin, &origin(&server.url(), SELECT)).await;
+        admin.run("CREATE TABLE t2 PARTITION OF t FOR VALUES IN (2); INSERT INTO t VALUES (2, 0)");
+        assert_eq!(feed.sync().await.is_ok(), expected.is_some(), "{key}");
+        admin.run("UPDATE t SET v = 1");
+        if let Some(keys) = expected {
+            assert_eq!(feed.sync().await.unwrap(), keys);
+        }
     }
 }
 
 #[tokio::test]
 #[ignore = "needs postgres"]
-async fn table_without_a_key_is_refused_if_it_cannot_have_a_full_identity() {
-    let (server, admin) = start_with("CREATE TABLE t (id int, v int); INSERT INTO t VALUES (1, 1)");
-    let origin = origin(&server.url(), SELECT);
-    let statements = Explanation::setup_sql([&origin.explain().await.unwrap()]);
-    admin.run("CREATE PUBLICATION other FOR TABLE t (id) WITH (publish = 'insert')");
-    let error = self::origin(&server.url(), SELECT).check().await.unwrap_err();
-    assert!(error.message().contains("primary key"), "{error}");
-    // The statements were written before that publication existed.
-    assert_eq!(psql(&server.url(), &statements), None);
-    admin.run("UPDATE t SET v = 2");
-    assert!(!has_full_identity(&admin));
+async fn publication_with_other_options_works_or_the_message_names_the_option() {
+    let (server, admin) = start_with(
+        "CREATE TABLE t (id int PRIMARY KEY, v int) PARTITION BY LIST (id); CREATE TABLE t1 PARTITION OF t DEFAULT;
+        INSERT INTO t VALUES (1, 1)",
+    );
+    for (publication, option) in [
+        ("FOR TABLES IN SCHEMA public", None),
+        ("FOR TABLE t1 (id)", None),
+        ("WITH (publish_via_partition_root)", None),
+        ("FOR ALL TABLES WITH (publish_via_partition_root)", Some("publish_via_partition_root = false")),
+        ("FOR TABLE t WITH (publish_via_partition_root)", Some("publish_via_partition_root = false")),
+    ] {
+        admin.run(&format!("DROP PUBLICATION IF EXISTS larder; CREATE PUBLICATION larder {publication}"));
+        let origin = origin(&server.url(), SELECT);
+        set_up(&admin, &origin).await;
+        match (Feed::of(&origin).await, option) {
+            (Ok(mut feed), None) => {
+                admin.run("UPDATE t SET v = v + 1");
+                assert_eq!(feed.sync().await.unwrap(), "1", "{publication}");
+            }
+            (Err(error), Some(option)) => assert!(error.contains(option), "{error}"),
+            (feed, _) => panic!("{publication}: {:?}", feed.map(drop)),
+        }
+    }
+}
+
+#[tokio::test]
+#[ignore = "needs postgres"]
+async fn table_without_a_usable_key_is_refused_until_its_owner_has_decided() {
+    let (server, admin) = start_with("CREATE TABLE t (id int PRIMARY KEY, v int); INSERT INTO t VALUES (1, 1)");
+    let earlier_statements = Explanation::setup_sql([&origin(&server.url(), SELECT).explain().await.unwrap()]);
+    for migration in [
+        "DROP CONSTRAINT t_pkey",
+        "ADD PRIMARY KEY (id) DEFERRABLE",
+        "DROP CONSTRAINT t_pkey, ADD w int GENERATED ALWAYS AS (id) STORED PRIMARY KEY",
+    ] {
+        admin.run(&format!("ALTER TABLE t {migration}"));
+        let error = origin(&server.url(), SELECT).check().await.unwrap_err();
+        assert!(["primary key", "REPLICA IDENTITY FULL"].iter().all(|it| error.message().contains(it)), "{error}");
+        assert_eq!(psql(&server.url(), &earlier_statements), None);
+        admin.run("UPDATE t SET v = 2");
+    }
+    admin.run("ALTER TABLE t DROP w, REPLICA IDENTITY FULL");
+    let mut feed = Feed::after_set_up(&admin, &origin(&server.url(), SELECT)).await;
+    admin.run("UPDATE t SET v = 3");
+    assert_eq!(feed.sync().await.unwrap(), "1");
+}
+
+#[tokio::test]
+#[ignore = "needs postgres"]
+async fn reset_of_a_full_identity_is_offered_only_where_updates_survive_it() {
+    let (server, admin) = start_with("");
+    for (schema, is_offered) in [
+        ("(id int PRIMARY KEY, v int)", true),
+        ("(id int, v int)", false),
+        ("(id int PRIMARY KEY DEFERRABLE, v int)", false),
+        ("(id int PRIMARY KEY, v int); CREATE PUBLICATION other FOR TABLE t WHERE (v > 0)", false),
+    ] {
+        admin.run(&format!("DROP TABLE IF EXISTS t; CREATE TABLE t {schema}; ALTER TABLE t REPLICA IDENTITY FULL"));
+        let told = explanation(&server.url(), SELECT).await;
+        let offer = ["ALTER TABLE public.t REPLICA IDENTITY DEFAULT", "0.2.0", "Another consumer", "USING INDEX"];
+        assert_eq!(offer.map(|words| told.contains(words)), [is_offered; 4], "{told}");
+    }
+}
+
+#[tokio::test]
+#[ignore = "needs postgres"]
+async fn hazard_is_reported_exactly_while_the_server_refuses_updates() {
+    let (server, admin) = start_with("CREATE TABLE t (id int PRIMARY KEY, v int); INSERT INTO t VALUES (1, 1)");
+    let mut feed = Feed::after_set_up(&admin, &origin(&server.url(), SELECT)).await;
+    assert_eq!(hazards(&mut feed).await, []);
+    let reset = "run ALTER TABLE public.t REPLICA IDENTITY DEFAULT";
+    for (migration, cure) in [
+        ("CREATE PUBLICATION other FOR TABLE t (id)", None),
+        ("ALTER TABLE t REPLICA IDENTITY FULL", Some(reset)),
+        ("ALTER PUBLICATION other SET TABLE t WHERE (v > 0)", None),
+        ("ALTER TABLE t REPLICA IDENTITY DEFAULT", Some("remove that WHERE")),
+        ("ALTER PUBLICATION other SET TABLE t (v)", Some("publish that column")),
+        ("ALTER PUBLICATION other SET (publish = 'insert')", None),
+        ("ALTER TABLE t REPLICA IDENTITY NOTHING", Some(reset)),
+        ("ALTER TABLE t REPLICA IDENTITY DEFAULT, DROP CONSTRAINT t_pkey", Some("give it a primary key")),
+        ("DROP PUBLICATION other; ALTER TABLE t ADD PRIMARY KEY (id), REPLICA IDENTITY FULL", None),
+        (
+            "CREATE PUBLICATION other FOR ALL TABLES; ALTER TABLE t ADD w int GENERATED ALWAYS AS (v) STORED",
+            has_version(&admin, 18).then_some(reset),
+        ),
+    ] {
+        admin.run(migration);
+        feed.sync().await.unwrap();
+        assert_eq!(psql(&server.url(), "UPDATE t SET v = 1").is_none(), cure.is_some(), "{migration}");
+        match (&hazards(&mut feed).await[..], cure) {
+            ([], None) => {}
+            ([QueryHazard::UpdatesRefused(hazard)], Some(cure)) => assert!(hazard.contains(cure), "{hazard}"),
+            (hazards, _) => panic!("{migration}: {hazards:?}"),
+        }
+    }
+}
+
+#[tokio::test]
+#[ignore = "needs postgres"]
+async fn hazard_is_reported_while_no_policy_shows_the_role_a_row() {
+    let (server, admin) = start_with(
+        "CREATE TABLE t (id int PRIMARY KEY, v int); CREATE VIEW owned AS TABLE t; ALTER TABLE t ENABLE ROW LEVEL SECURITY;
+        CREATE ROLE app; CREATE POLICY of_app ON t TO app USING (true);
+        CREATE ROLE reader LOGIN REPLICATION; GRANT SELECT ON t, owned TO reader",
+    );
+    let url = url_of(&server, "reader");
+    assert!(!explanation(&url, "SELECT v FROM owned WHERE id = $1").await.contains("Row security applies"));
+    assert!(explanation(&url, SELECT).await.contains("no policy lets Larder's role read a row of public.t"));
+    let mut feed = Feed::after_set_up(&admin, &origin(&url, SELECT)).await;
+    assert!(matches!(&hazards(&mut feed).await[..], [QueryHazard::RowsHidden(_)]));
+    admin.run("GRANT app TO reader");
+    assert_eq!(hazards(&mut feed).await, []);
+}
+
+#[tokio::test]
+#[ignore = "needs postgres"]
+async fn names_stay_text_in_the_explanation_and_the_statements() {
+    let (table, column) = ("\"a\u{1b}[2J\n$setup$ $$ '\\\"", "\"b\u{202e}\"");
+    let (server, admin) = start_with(&format!("CREATE TABLE {table} (id int PRIMARY KEY, {column} int)"));
+    let origin = origin(&server.url(), &format!("SELECT id FROM {table} WHERE {column} = $1"));
+    let explanation = origin.explain().await.unwrap();
+    for text in [explanation.to_string(), Explanation::setup_sql([&explanation])] {
+        assert!(!text.contains(['\u{1b}', '\u{202e}']) && !text.contains("J\n"), "{text}");
+    }
+    let mut feed = Feed::after_set_up(&admin, &origin).await;
+    admin.run(&format!("INSERT INTO {table} VALUES (1, 1)"));
+    assert_eq!(feed.sync().await.unwrap(), "1");
 }

@@ -1,0 +1,102 @@
+//! [`AnalysedQuery`]: the rules of a query that can be followed, and what the database lacks for that.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use larder_core::{Excerpt, internal::QueryHazard};
+
+use super::{
+    FollowError,
+    needs::{Needs, TableNeeds},
+    publication::{Membership, PublicationOptions},
+    relations::Relations,
+    table::Table,
+};
+use crate::postgres::{follow::rules::Rule, watch::QueryTree};
+
+pub(in crate::postgres::follow) struct AnalysedQuery {
+    /// The tables that the plan scans, by their OIDs.
+    pub(in crate::postgres::follow) tables: BTreeMap<u32, Table>,
+    /// In the order of their tables' OIDs.
+    pub(in crate::postgres::follow) rules: Vec<Rule>,
+    pub(in crate::postgres::follow) needs: Needs,
+    /// The names of the tables that the set-up publishes. A partitioned table stands for its partitions.
+    pub(in crate::postgres::follow) to_publish: BTreeSet<String>,
+    /// The tables that row security applies to in this query, each with whether it hides all their rows.
+    pub(in crate::postgres::follow) secured: BTreeMap<String, bool>,
+    /// `None` if there is no publication.
+    publication: Option<PublicationOptions>,
+}
+
+impl AnalysedQuery {
+    /// Fails if publishing a table would make its updates fail.
+    pub(super) fn new(
+        tree: &QueryTree,
+        relations: &Relations,
+        mut tables: BTreeMap<u32, Table>,
+        mut rules: Vec<Rule>,
+        publication: Option<PublicationOptions>,
+    ) -> Result<Self, FollowError> {
+        rules.sort_by_key(|rule| rule.table);
+        tables.retain(|oid, _| !rules_of(&rules, *oid).is_empty());
+        tables.values().try_for_each(Table::check_identity)?;
+        let needs = tables.iter().map(|(oid, table)| (*oid, TableNeeds::new(table, rules_of(&rules, *oid)))).collect();
+
+        let is_via_root = publication.is_some_and(|options| options.is_via_root);
+        let roots = if is_via_root { BTreeMap::new() } else { relations.publishable_roots() };
+        let others = tables.values().filter(|table| !table.lineage.iter().any(|oid| roots.contains_key(oid)));
+        let others = others.map(|table| table.shape.name.as_str());
+        let to_publish = roots.values().copied().chain(others).map(str::to_owned).collect();
+
+        let secured = tree.secured_relations().into_iter();
+        let secured = secured.filter_map(|(oid, hides_all)| Some((relations.name(oid)?.to_owned(), hides_all)));
+        Ok(Self { needs, to_publish, secured: secured.collect(), tables, rules, publication })
+    }
+
+    pub(in crate::postgres::follow) fn rules_of(&self, table: u32) -> &[Rule] {
+        rules_of(&self.rules, table)
+    }
+
+    /// Fails unless the publication has all changes of the query's tables, under their own names.
+    pub(in crate::postgres::follow) fn check_publication(&self) -> Result<(), FollowError> {
+        const SET_UP: &str = "have the owner of the tables run the statements of `larder explain --sql`";
+        let find_table = |is_wrong: fn(&Table) -> bool| {
+            self.tables.values().find(|table| is_wrong(table)).map(|table| Excerpt(&table.shape.name))
+        };
+        let message = if let Some(table) = find_table(|table| !table.is_published()) {
+            format!("the table {table} is not published: {SET_UP}")
+        } else if self.publication.is_none() {
+            format!("the database has no publication larder: {SET_UP}")
+        } else if self.publication.is_some_and(|options| !options.has_all_changes) {
+            "the publication larder must publish all kinds of changes: \
+             run ALTER PUBLICATION larder SET (publish = 'insert, update, delete, truncate')"
+                .to_owned()
+        } else if let Some(table) = find_table(|table| table.own_memberships().any(|it| it.is_via_root)) {
+            format!(
+                "the publication larder reports the changes of {table} as those of its parent: \
+                 run ALTER PUBLICATION larder SET (publish_via_partition_root = false)"
+            )
+        } else if let Some(table) = find_table(|table| table.own_memberships().any(Membership::is_filtered)) {
+            format!("the publication larder has only some rows of {table}: remove its WHERE")
+        } else {
+            return Ok(());
+        };
+        Err(FollowError::Unavailable(message))
+    }
+
+    /// Returns what is wrong although the query can be followed.
+    pub(in crate::postgres::follow) fn hazards(&self) -> Vec<QueryHazard> {
+        let refusals = self.tables.values().filter_map(Table::refusal_of_updates).map(QueryHazard::UpdatesRefused);
+        let hidden = self.secured.iter().filter(|(_, hides_all)| **hides_all).map(|(table, _)| {
+            let table = Excerpt(table);
+            let cure = "create a policy for SELECT that applies to it";
+            QueryHazard::RowsHidden(format!("no policy lets Larder's role read a row of {table}: {cure}"))
+        });
+        refusals.chain(hidden).collect()
+    }
+}
+
+fn rules_of(sorted: &[Rule], table: u32) -> &[Rule] {
+    let start = sorted.partition_point(|rule| rule.table < table);
+    let end = sorted.partition_point(|rule| rule.table <= table);
+    &sorted[start..end]
+}

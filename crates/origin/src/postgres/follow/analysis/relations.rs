@@ -1,0 +1,256 @@
+//! Reads from the catalog what the rules and the set-up need to know about a query's relations.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use tokio_postgres::{Client, Error, Row, types::Type};
+
+use super::{
+    FollowError,
+    publication::{HAS_SAFE_IDENTITY, Membership, ReplicaIdentity},
+    table::{Table, TableAccess},
+};
+use crate::postgres::{
+    follow::rules::{Comparable, TableShape},
+    watch::{CatalogWatch, QueryTree},
+};
+
+/// The OIDs below this belong to PostgreSQL's own objects.
+const FIRST_USER_OID: u32 = 16_384;
+
+const RELATION_FIELDS: &str = "
+    pg_class.oid, nspname::text, relname::text, format('%I.%I', nspname, relname) AS name, relkind::text,
+    relpersistence = 'p' AS is_logged, relrowsecurity, relreplident::text,
+    row_security_active(pg_class.oid) AS hides_rows, has_schema_privilege(relnamespace, 'USAGE') AS has_usage,
+    has_table_privilege(pg_class.oid, 'SELECT') AS has_select,
+    ARRAY(WITH RECURSIVE up(id) AS (
+        SELECT pg_class.oid UNION SELECT unnest(ARRAY(SELECT inhparent FROM pg_inherits WHERE inhrelid = id)) FROM up
+    ) SELECT id FROM up) AS lineage";
+
+/// Before 15.6 and 16.2, the server sends NULL for a default that was added after the row had been written.
+const COLUMNS: &str = "
+    SELECT attrelid, attnum::int, attname::text, atttypid, attgenerated <> '' AS is_generated,
+        has_column_privilege(attrelid, attnum, 'SELECT') AS has_select,
+        atthasmissing AND (version < 150006 OR version IN (160000, 160001)) AS has_doubtful_nulls,
+        is_indexed IS TRUE AS is_indexed, is_primary IS TRUE AS is_primary, is_replica_key IS TRUE AS is_replica_key
+    FROM pg_attribute, CAST(current_setting('server_version_num') AS int) AS version, LATERAL (
+        SELECT bool_or(indkey[0] = attnum AND indpred IS NULL) AS is_indexed,
+            bool_or(indisprimary AND indimmediate) AS is_primary, bool_or(indisreplident) AS is_replica_key
+        FROM pg_index WHERE indrelid = attrelid AND indisvalid AND attnum = ANY((indkey::int2[])[:indnkeyatts - 1])
+    ) AS indexes
+    WHERE attrelid = ANY($1) AND attnum > 0 AND NOT attisdropped";
+
+const HAS_LOOSE_COLLATION: &str = "SELECT FROM pg_collation WHERE oid = ANY($1) AND NOT collisdeterministic LIMIT 1";
+
+/// The tables and views that a query names, with their partitions and their parents.
+pub(super) struct Relations {
+    by_oid: BTreeMap<u32, Relation>,
+    /// Whether equal texts are the same texts, under all of the query's collations.
+    is_text_exact: bool,
+}
+
+struct Relation {
+    name: String,
+    path: [String; 2],
+    kind: String,
+    is_logged: bool,
+    has_policies: bool,
+    hides_rows: bool,
+    has_usage: bool,
+    has_select: bool,
+    replica_identity: String,
+    has_safe_identity: bool,
+    /// The relation itself, and then those above it.
+    lineage: Vec<u32>,
+    columns: Vec<RelationColumn>,
+    /// The numbers of the columns that the query reads through this name.
+    selected: Option<BTreeSet<i32>>,
+}
+
+struct RelationColumn {
+    number: i32,
+    name: String,
+    type_oid: u32,
+    is_generated: bool,
+    has_select: bool,
+    has_doubtful_nulls: bool,
+    is_indexed: bool,
+    is_primary: bool,
+    is_replica_key: bool,
+}
+
+impl Relations {
+    /// Fails if the query reads a relation whose changes are not reported.
+    pub(super) async fn read(
+        client: &Client,
+        tree: &QueryTree,
+        watch: &CatalogWatch,
+        is_load_user: bool,
+    ) -> Result<Self, FollowError> {
+        let ids = Vec::from_iter(&watch.relations);
+        let sql = format!(
+            "SELECT {RELATION_FIELDS}, {HAS_SAFE_IDENTITY} AS has_safe_identity
+            FROM pg_class JOIN pg_namespace ON pg_namespace.oid = relnamespace WHERE pg_class.oid = ANY($1)"
+        );
+        let mut selected = tree.selected_columns();
+        let mut by_oid = BTreeMap::new();
+        for row in client.query_typed(&sql, &[(&ids, Type::OID_ARRAY)]).await? {
+            let oid = row.try_get("oid")?;
+            let relation = Relation::from_row(&row, selected.remove(&oid))?;
+            relation.check(oid, is_load_user)?;
+            by_oid.insert(oid, relation);
+        }
+        for row in client.query_typed(COLUMNS, &[(&ids, Type::OID_ARRAY)]).await? {
+            if let Some(relation) = by_oid.get_mut(&row.try_get("attrelid")?) {
+                relation.columns.push(RelationColumn::from_row(&row)?);
+            }
+        }
+        let collations = Vec::from_iter(tree.collations());
+        let is_text_exact =
+            client.query_typed(HAS_LOOSE_COLLATION, &[(&collations, Type::OID_ARRAY)]).await?.is_empty();
+        Ok(Self { by_oid, is_text_exact })
+    }
+
+    pub(super) fn name(&self, oid: u32) -> Option<&str> {
+        Some(&self.by_oid.get(&oid)?.name)
+    }
+
+    /// Returns the partitioned tables that the query names, and whose later partitions can be published without harm,
+    /// because they inherit a primary key.
+    pub(super) fn publishable_roots(&self) -> BTreeMap<u32, &str> {
+        let roots = self.by_oid.iter().filter(|(_, it)| it.kind == "p" && it.selected.is_some());
+        let roots = roots.filter(|(_, it)| it.has_safe_identity && it.primary_key().is_some());
+        roots.map(|(oid, relation)| (*oid, relation.name.as_str())).collect()
+    }
+
+    /// Returns the tables that the plan may scan.
+    pub(super) async fn tables(&self, client: &Client) -> Result<BTreeMap<u32, Table>, Error> {
+        let plain = self.by_oid.iter().filter(|(_, relation)| relation.kind == "r");
+        let mut memberships = Membership::read(client, &Vec::from_iter(plain.clone().map(|(oid, _)| *oid))).await?;
+        let tables = plain.map(|(oid, relation)| {
+            let memberships = memberships.remove(oid).unwrap_or_default();
+            (*oid, self.to_table(*oid, relation, memberships))
+        });
+        Ok(tables.collect())
+    }
+
+    fn to_table(&self, oid: u32, relation: &Relation, memberships: Vec<Membership>) -> Table {
+        let lineage = Vec::from_iter(relation.lineage.iter().filter_map(|oid| self.by_oid.get(oid)));
+        let comparable = relation.columns.iter().filter(|column| !column.is_generated).filter_map(|column| {
+            let comparable = Comparable::of_type(column.type_oid)?;
+            (comparable != Comparable::Text || self.is_text_exact).then(|| (column.name.clone(), comparable))
+        });
+        let shape = TableShape {
+            oid,
+            name: relation.name.clone(),
+            path: relation.path.clone(),
+            comparable: comparable.collect(),
+            used: lineage.iter().flat_map(|relation| relation.used_columns()).collect(),
+            is_readable: relation.shows_all_rows() && relation.has_select,
+        };
+        // A privilege on a parent covers the rows of its children, but only in queries that name the parent.
+        let parents = lineage.iter().skip(1).filter(|parent| parent.shows_all_rows() && parent.has_select);
+        let through_parents =
+            parents.map(|parent| parent.access(format!("{} WHERE tableoid = {oid} AND", parent.name)));
+        let direct = relation.shows_all_rows().then(|| relation.access(format!("ONLY {} WHERE", relation.name)));
+        Table {
+            shape,
+            indexed: relation.columns_that(|column| column.is_indexed),
+            doubtful_nulls: relation.columns_that(|column| column.has_doubtful_nulls),
+            identity: relation.identity(),
+            primary_key: relation.primary_key(),
+            has_safe_identity: relation.has_safe_identity,
+            memberships,
+            lineage: relation.lineage.clone(),
+            accesses: direct.into_iter().chain(through_parents).collect(),
+            hides_rows: lineage.iter().any(|relation| relation.hides_rows),
+        }
+    }
+}
+
+impl Relation {
+    fn from_row(row: &Row, selected: Option<BTreeSet<i32>>) -> Result<Self, Error> {
+        Ok(Self {
+            name: row.try_get("name")?,
+            path: [row.try_get("nspname")?, row.try_get("relname")?],
+            kind: row.try_get("relkind")?,
+            is_logged: row.try_get("is_logged")?,
+            has_policies: row.try_get("relrowsecurity")?,
+            hides_rows: row.try_get("hides_rows")?,
+            has_usage: row.try_get("has_usage")?,
+            has_select: row.try_get("has_select")?,
+            replica_identity: row.try_get("relreplident")?,
+            has_safe_identity: row.try_get("has_safe_identity")?,
+            lineage: row.try_get("lineage")?,
+            columns: Vec::new(),
+            selected,
+        })
+    }
+
+    fn check(&self, oid: u32, is_load_user: bool) -> Result<(), FollowError> {
+        let (what, remedy) = match self.kind.as_str() {
+            "v" => return Ok(()),
+            "m" => ("a materialized view, whose refreshes are not reported", "read its tables, or a plain view"),
+            "r" | "p" if oid < FIRST_USER_OID => ("a system catalog, whose changes are not reported", "leave it out"),
+            "r" | "p" if !self.is_logged => ("an unlogged table", "run ALTER TABLE … SET LOGGED"),
+            "r" | "p" if self.selected.iter().flatten().any(|number| *number < 0) => {
+                ("with a system column such as xmin, whose changes are not reported", "leave that out")
+            }
+            "r" | "p" if self.has_policies && !is_load_user => {
+                ("whose policies depend on the user", "give url and listen_url the same user")
+            }
+            "r" | "p" => return Ok(()),
+            _ => ("a foreign table or a sequence, whose changes are not reported", "leave it out"),
+        };
+        Err(FollowError::refusal(format!("reads {}, {what}", self.name), remedy))
+    }
+
+    fn columns_that(&self, is_chosen: impl Fn(&RelationColumn) -> bool) -> BTreeSet<String> {
+        self.columns.iter().filter(|column| is_chosen(column)).map(|column| column.name.clone()).collect()
+    }
+
+    fn used_columns(&self) -> BTreeSet<String> {
+        let Some(selected) = &self.selected else { return BTreeSet::new() };
+        // The tree does not say which columns a policy reads.
+        self.columns_that(|column| selected.contains(&column.number) || selected.contains(&0) || self.has_policies)
+    }
+
+    const fn shows_all_rows(&self) -> bool {
+        self.has_usage && !self.hides_rows
+    }
+
+    fn access(&self, table_and_where: String) -> TableAccess {
+        TableAccess { table_and_where, columns: self.columns_that(|column| column.has_select) }
+    }
+
+    fn identity(&self) -> ReplicaIdentity {
+        let key = match self.replica_identity.as_str() {
+            "f" => return ReplicaIdentity::Full,
+            "d" => self.columns_that(|column| column.is_primary),
+            "i" => self.columns_that(|column| column.is_replica_key),
+            _ => BTreeSet::new(),
+        };
+        if key.is_empty() { ReplicaIdentity::None } else { ReplicaIdentity::Key(key) }
+    }
+
+    fn primary_key(&self) -> Option<BTreeSet<String>> {
+        let key = self.columns_that(|column| column.is_primary);
+        let has_generated = self.columns.iter().any(|column| column.is_primary && column.is_generated);
+        (!key.is_empty() && !has_generated).then_some(key)
+    }
+}
+
+impl RelationColumn {
+    fn from_row(row: &Row) -> Result<Self, Error> {
+        Ok(Self {
+            number: row.try_get("attnum")?,
+            name: row.try_get("attname")?,
+            type_oid: row.try_get("atttypid")?,
+            is_generated: row.try_get("is_generated")?,
+            has_select: row.try_get("has_select")?,
+            has_doubtful_nulls: row.try_get("has_doubtful_nulls")?,
+            is_indexed: row.try_get("is_indexed")?,
+            is_primary: row.try_get("is_primary")?,
+            is_replica_key: row.try_get("is_replica_key")?,
+        })
+    }
+}

@@ -1,0 +1,116 @@
+//! Tests that a change of the catalog invalidates the queries that may depend on it.
+
+use super::*;
+
+#[tokio::test]
+#[ignore = "needs postgres"]
+async fn changed_definition_invalidates_the_group() {
+    let (server, admin) = start_with(
+        "CREATE TYPE mood AS ENUM ('sad'); CREATE FUNCTION f(int) RETURNS int IMMUTABLE RETURN $1; CREATE SCHEMA larder;
+        CREATE TABLE public.t (id int, v int, mood mood) PARTITION BY LIST (id); CREATE TABLE public.t1 PARTITION OF public.t DEFAULT;
+        CREATE TABLE public.t2 (LIKE public.t); CREATE VIEW public.shown AS SELECT id, f(v), mood FROM public.t;
+        CREATE PUBLICATION larder FOR ALL TABLES",
+    );
+    let mut feed = Feed::of(&origin(&server.url(), "SELECT * FROM shown WHERE id = $1")).await.unwrap();
+    for migration in [
+        "CREATE OR REPLACE FUNCTION public.f(int) RETURNS int IMMUTABLE RETURN 2 * $1",
+        "CREATE OR REPLACE VIEW public.shown AS SELECT id, 1 AS f, mood FROM t",
+        "ALTER TYPE mood RENAME VALUE 'sad' TO 'glad'",
+        "ALTER TABLE t ATTACH PARTITION t2 FOR VALUES IN (2)",
+        "ALTER TABLE t DETACH PARTITION t2",
+        "ALTER TABLE t ALTER v TYPE int USING v * 100",
+        "ALTER VIEW shown RENAME TO former; CREATE VIEW public.shown AS TABLE t2",
+        "CREATE TABLE larder.shown (id int)",
+    ] {
+        admin.run(migration);
+        assert_eq!(feed.sync().await.unwrap(), "all", "{migration}");
+        assert_eq!(feed.sync().await.unwrap(), "", "{migration}");
+    }
+}
+
+#[tokio::test]
+#[ignore = "needs postgres"]
+async fn change_of_what_a_query_may_use_indirectly_invalidates_the_group() {
+    let (server, admin) = start_with(
+        "CREATE ROLE reader LOGIN REPLICATION; CREATE ROLE tenants; ALTER ROLE reader SET search_path = tenant, public;
+        ALTER DEFAULT PRIVILEGES GRANT SELECT ON TABLES TO reader; CREATE PUBLICATION larder FOR ALL TABLES;
+        CREATE FUNCTION inner_one(int) RETURNS int IMMUTABLE LANGUAGE sql AS 'SELECT $1';
+        CREATE FUNCTION outer_one(int) RETURNS int IMMUTABLE LANGUAGE sql AS 'SELECT inner_one($1)';
+        CREATE TYPE pair AS (a int, b int); CREATE TABLE shape (x int); CREATE TABLE t (id int PRIMARY KEY, doc jsonb)",
+    );
+    let select = "SELECT outer_one(id), to_tsvector('english', doc), jsonb_populate_record(NULL::shape, doc) FROM t WHERE id = $1";
+    let mut feed = Feed::of(&origin(&url_of(&server, "reader"), select)).await.unwrap();
+    for (migration, expected) in [
+        ("CREATE OR REPLACE FUNCTION inner_one(int) RETURNS int IMMUTABLE LANGUAGE sql AS 'SELECT -$1'", "all"),
+        ("ALTER TEXT SEARCH CONFIGURATION english DROP MAPPING FOR asciiword", "all"),
+        ("ALTER TEXT SEARCH DICTIONARY english_stem (stopwords)", "all"),
+        ("CREATE OPERATOR === (function = int4eq, leftarg = int, rightarg = int)", "all"),
+        ("CREATE CAST (pair AS int) WITH INOUT", "all"),
+        ("ALTER TYPE pair RENAME ATTRIBUTE a TO c", "all"),
+        ("ALTER TABLE shape RENAME x TO y", "all"),
+        ("CREATE SCHEMA tenant; GRANT USAGE ON SCHEMA tenant TO tenants; CREATE TABLE tenant.t (LIKE t)", "all"),
+        ("GRANT tenants TO reader", "all"),
+        ("CREATE TABLE other (id serial PRIMARY KEY CHECK (id > 0)); ALTER TABLE other ADD more text", ""),
+        ("CREATE ROLE visitor IN ROLE tenants; DROP TABLE other", ""),
+        ("CREATE TEMPORARY TABLE scratch (id int); CREATE FUNCTION pg_temp.f() RETURNS int RETURN 1", ""),
+        ("CREATE TYPE pg_temp.mood AS ENUM ('sad'); CREATE TYPE pg_temp.duo AS (a int)", ""),
+        ("CREATE DOMAIN pg_temp.small AS int CHECK (VALUE < 9); CREATE TYPE pg_temp.span AS RANGE (subtype = int)", ""),
+    ] {
+        admin.run(migration);
+        assert_eq!(feed.sync().await.unwrap(), expected, "{migration}");
+    }
+}
+
+/// The server does not notice that these migrations outdate a prepared statement.
+#[tokio::test]
+#[ignore = "needs postgres"]
+async fn load_after_the_group_was_emptied_uses_no_earlier_plan() {
+    let (server, admin) = start_with(
+        "CREATE SCHEMA larder; CREATE TABLE public.t AS SELECT 1 AS id, 'public' AS name;
+        CREATE FUNCTION public.inner_one() RETURNS int IMMUTABLE LANGUAGE plpgsql AS 'BEGIN RETURN 1; END';
+        CREATE FUNCTION public.outer_one() RETURNS int IMMUTABLE LANGUAGE plpgsql AS 'BEGIN RETURN inner_one(); END';
+        ALTER ROLE larder SET plan_cache_mode = force_generic_plan",
+    );
+    let origin = origin(&server.url(), "SELECT name, outer_one() AS number FROM t WHERE id = $1");
+    assert_eq!(load_text(&origin, 1, "1").await, r#"[{"name":"public","number":1}]"#);
+    admin.run("CREATE TABLE larder.t AS SELECT 1 AS id, 'own' AS name");
+    admin.run(
+        "CREATE OR REPLACE FUNCTION public.inner_one() RETURNS int IMMUTABLE LANGUAGE plpgsql AS 'BEGIN RETURN 2; END'",
+    );
+    assert_eq!(load_text(&origin, 2, "1").await, r#"[{"name":"own","number":2}]"#);
+}
+
+#[tokio::test]
+#[ignore = "needs postgres"]
+async fn query_is_not_followed_if_its_names_mean_other_tables_to_the_listener() {
+    let (server, admin) = start_with(&format!(
+        "{SHOP}; CREATE PUBLICATION larder FOR ALL TABLES; CREATE SCHEMA larder; CREATE TABLE larder.prices (LIKE prices);
+        CREATE ROLE listener LOGIN REPLICATION; GRANT SELECT ON ALL TABLES IN SCHEMA public TO listener"
+    ));
+    let origin = PostgresOrigin::new(config(&server.url(), LIST).listen_url(url_of(&server, "listener"))).unwrap();
+    let error = Feed::of(&origin).await.map(drop).unwrap_err();
+    assert!(error.contains("different schemas"), "{error}");
+    admin.run("GRANT USAGE ON SCHEMA larder TO listener; GRANT SELECT ON larder.prices TO listener");
+    Feed::of(&origin).await.unwrap();
+}
+
+#[tokio::test]
+#[ignore = "needs postgres"]
+async fn only_known_versions_are_followed_and_any_other_is_named() {
+    let (server, admin) = start_with(&format!(
+        "{SHOP}; CREATE PUBLICATION larder FOR ALL TABLES; ALTER ROLE larder SET search_path = public, pg_catalog"
+    ));
+    for (version, is_known) in [(14, false), (19, true), (20, false)] {
+        admin.run(&format!(
+            "CREATE OR REPLACE FUNCTION public.current_setting(name text) RETURNS text
+            RETURN CASE name WHEN 'server_version_num' THEN '{version}0001' ELSE pg_catalog.current_setting(name) END"
+        ));
+        let origin = origin(&server.url(), LIST);
+        let explained = origin.explain().await.map(drop).map_err(|error| error.to_string());
+        for result in [explained, Feed::of(&origin).await.map(drop)] {
+            let expected =
+                format!("follow needs PostgreSQL 15 to 19, but the server has version {version}: use listen instead");
+            assert_eq!(result, if is_known { Ok(()) } else { Err(expected) });
+        }
+    }
+}
