@@ -267,8 +267,17 @@ impl Daemon {
     /// Returns the anonymous resident memory in bytes. This excludes the executable's pages, which are numerous in a
     /// test build.
     pub fn resident_bytes(&self) -> usize {
+        self.memory_size("RssAnon:")
+    }
+
+    /// Returns the most memory that the process has had, including the pages of its executable.
+    pub fn peak_resident_bytes(&self) -> usize {
+        self.memory_size("VmHWM:")
+    }
+
+    fn memory_size(&self, label: &str) -> usize {
         let status = fs::read_to_string(format!("/proc/{}/status", self.child.id())).unwrap();
-        let line = status.lines().find_map(|line| line.strip_prefix("RssAnon:")).unwrap();
+        let line = status.lines().find_map(|line| line.strip_prefix(label)).unwrap();
         line.trim().strip_suffix(" kB").unwrap().parse::<usize>().unwrap() * 1024
     }
 

@@ -5,6 +5,7 @@ use std::{collections::BTreeMap, mem, time::Duration};
 use humantime::format_duration;
 use larder_core::{
     ErrorKind, Excerpt, Group, MemberState,
+    internal::QueryHazard,
     stats::{Failures, RequestResult},
 };
 use tokio::time::Instant;
@@ -373,6 +374,13 @@ impl NodeCheck<'_> {
         }
         if let Some(cause) = group.feed_blind_spot() {
             self.found(FindingKind::MissedChanges.of_group(group), 1, Some(cause));
+        }
+        for hazard in group.query_hazards() {
+            let (kind, cause) = match hazard {
+                QueryHazard::UpdatesRefused(cause) => (FindingKind::UpdatesRefused, cause),
+                QueryHazard::RowsHidden(cause) => (FindingKind::RowsHidden, cause),
+            };
+            self.found(kind.of_group(group), 1, Some(cause));
         }
     }
 

@@ -38,7 +38,9 @@ pub(super) enum FindingKind {
     NotReady,
     Locks,
     Fences,
+    UpdatesRefused,
     RejectedQuery,
+    RowsHidden,
     Origin,
     Upstream,
     NotFollowed,
@@ -71,7 +73,7 @@ impl FindingKind {
     /// Each kind with its label in the metrics and its alert. A doubtful setting is no reason for an alert, nor is
     /// a wait that ends by itself. A purge fails because of a setting, and an invalidation waits for a member that has its
     /// own alert. etcd and Consul have their own alerts.
-    const KNOWN: [(Self, &str, &str); 36] = [
+    const KNOWN: [(Self, &str, &str); 38] = [
         (Self::Clock, "clock", ""),
         (Self::Registry, "registry", ""),
         (Self::EtcdQuota, "etcd_quota", ""),
@@ -86,7 +88,9 @@ impl FindingKind {
         (Self::NotReady, "not_ready", "LarderNodeNotReady"),
         (Self::Locks, "locks", ""),
         (Self::Fences, "fences", ""),
+        (Self::UpdatesRefused, "updates_refused", ""),
         (Self::RejectedQuery, "rejected_query", ""),
+        (Self::RowsHidden, "rows_hidden", ""),
         (Self::Origin, "origin", "LarderOriginErrors"),
         (Self::Upstream, "upstream", "LarderUpstreamErrors"),
         (Self::NotFollowed, "not_followed", "LarderQueryNotFollowed"),
@@ -123,6 +127,12 @@ impl FindingKind {
         }
         if self == Self::MissedChanges {
             return format!("{MANUAL}/origins/sql.md#following-changes");
+        }
+        if self == Self::UpdatesRefused {
+            return format!("{MANUAL}/operating/postgresql.md#publishing-the-tables");
+        }
+        if self == Self::RowsHidden {
+            return format!("{MANUAL}/origins/sql.md#following-a-query");
         }
         if self == Self::RejectedQuery {
             return format!("{MANUAL}/operating/runbook.md#a-migration-has-broken-a-query");
@@ -206,6 +216,12 @@ impl FindingKind {
             Self::Locks => "Wait, and let clients retry. Restarting nodes can only prolong the wait.",
             Self::Fences => {
                 "The nodes raise the fences themselves, so keep one running until a lock is granted. Check the jobs that held locks: they may have run twice. This notice ends after 10 minutes."
+            }
+            Self::UpdatesRefused => {
+                "The application's writes to that table fail until it is cured. `larder explain` also gives the cause and the cure."
+            }
+            Self::RowsHidden => {
+                "Values are cached as if that table were empty. Create a policy for SELECT that applies to Larder's role."
             }
             Self::RejectedQuery => {
                 "Undo the migration, or correct the group's statements and restart the nodes in turn. The other groups are not affected."
@@ -334,6 +350,8 @@ impl Finding {
                 format!("Cluster locks are refused in {} until earlier locks have expired", counted("slot"))
             }
             FindingKind::Fences => "The lock service has lost data, as when it is restored or replaced".to_owned(),
+            FindingKind::UpdatesRefused => format!("PostgreSQL refuses to update a table that {name} follows"),
+            FindingKind::RowsHidden => format!("Row security hides all rows of a table from {name}"),
             FindingKind::RejectedQuery => format!("A query of {name} no longer fits its database"),
             FindingKind::Origin => format!("The origin of {name} has failed {}", counted("request")),
             FindingKind::Upstream => format!("The proxy's upstream has failed {}", counted("request")),
@@ -479,7 +497,9 @@ mod tests {
                                 | FindingKind::BufferFiles
                                 | FindingKind::Sharding
                                 | FindingKind::Spellings
+                                | FindingKind::UpdatesRefused
                                 | FindingKind::RejectedQuery
+                                | FindingKind::RowsHidden
                                 | FindingKind::MissedChanges
                                 | FindingKind::RedirectLoop
                                 | FindingKind::Unsupported

@@ -1,6 +1,6 @@
 //! Checks the formulas in docs/operating/sizing.md against a daemon's resident memory, and prints its rows.
 
-use std::{fs, time::Duration};
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::join_all;
@@ -37,7 +37,7 @@ async fn full_node_holds_the_promised_entries_in_the_promised_memory() {
         let node = Daemon::start(&format!("{FREE_PORTS}[groups.g]\ncapacity = '{capacity}B'")).await;
         put_keys(&node, 2 * entries_min, value_len, connections).await;
         assert!(node.metric("larder_evictions_total").await > 0, "the group is not full");
-        let (entries, peak) = (node.metric("larder_cache_items").await as usize, peak_resident_bytes(&node));
+        let (entries, peak) = (node.metric("larder_cache_items").await as usize, node.peak_resident_bytes());
         is_within_formulas &= entries >= entries_min && peak <= memory_max;
         let [capacity, memory_max, peak] = [capacity, memory_max, peak].map(|bytes| bytes / MIB);
         println!("| {value_len} | {capacity} | {connections} | {entries_min} | {entries} | {memory_max} | {peak} |");
@@ -68,7 +68,7 @@ async fn full_nodes_with_copies_take_over_from_a_crashed_one_in_the_promised_mem
                 && total(&cluster, &survivors, "larder_slots_without_copy").await == 0
         };
         poll_until(REBUILD_TIME_MAX, "new copies", is_rebuilt).await;
-        let peak = survivors.map(|index| peak_resident_bytes(&cluster[index])).into_iter().max().unwrap();
+        let peak = survivors.map(|index| cluster[index].peak_resident_bytes()).into_iter().max().unwrap();
         println!("| {is_sharded} | {} | {} |", memory_max / MIB, peak / MIB);
         assert!(peak <= memory_max);
     }
@@ -98,11 +98,4 @@ async fn put_keys(node: &Daemon, count: usize, value_len: usize, connections: us
         connection
     }))
     .await;
-}
-
-/// Returns the most memory that the process has had, including the pages of its executable.
-fn peak_resident_bytes(node: &Daemon) -> usize {
-    let status = fs::read_to_string(format!("/proc/{}/status", node.pid().as_raw_nonzero())).unwrap();
-    let line = status.lines().find_map(|line| line.strip_prefix("VmHWM:")).unwrap();
-    line.trim().strip_suffix(" kB").unwrap().parse::<usize>().unwrap() * KIB
 }

@@ -141,3 +141,46 @@ async fn writes_through_a_followed_group_are_read_back_in_either_state() {
         admin.run("UPDATE t SET v = 0");
     }
 }
+
+#[tokio::test]
+#[ignore = "needs postgres"]
+async fn memory_of_a_listener_does_not_depend_on_the_size_of_a_row() {
+    const VALUE_LEN: usize = 32 << 20;
+    let server = PostgresServer::start_logical();
+    let admin = server.admin();
+    create_table(&admin);
+    admin.run("CREATE TABLE files (id int PRIMARY KEY, name text, file text); INSERT INTO files VALUES (1, $$1$$)");
+    admin.run("ALTER TABLE files REPLICA IDENTITY FULL");
+    let group = group(&server.url(), "", "SELECT v FROM t JOIN files USING (id) WHERE name = $1");
+    set_up(&admin, &group).await;
+    let node = Daemon::start(&group).await;
+    poll_until(PATIENCE, "sync", async || sync(&node).await == 204).await;
+    let before = node.peak_resident_bytes();
+    // The query does not use the first value. It compares the second, which the last write makes a lookup find.
+    admin.run(&format!("UPDATE files SET file = repeat('x', {VALUE_LEN})"));
+    admin.run("UPDATE files SET name = file, file = NULL");
+    poll_until(PATIENCE, "sync", async || sync(&node).await == 204).await;
+    admin.run("UPDATE t SET v = 1");
+    poll_until(PATIENCE, "sync", async || sync(&node).await == 204).await;
+    let growth = node.peak_resident_bytes() - before;
+    assert!(growth < VALUE_LEN / 2, "{growth} bytes");
+}
+
+#[tokio::test]
+#[ignore = "needs postgres"]
+async fn refused_updates_and_hidden_rows_are_problems_until_they_are_cured() {
+    let server = PostgresServer::start_logical();
+    let admin = server.admin();
+    create_table(&admin);
+    admin.run("CREATE ROLE reader LOGIN REPLICATION; GRANT SELECT ON t TO reader");
+    let group = group(&server.url().replace("user=larder", "user=reader"), "", SELECT);
+    set_up(&admin, &group).await;
+    let node = Daemon::start(&group).await;
+    admin.run(
+        "ALTER TABLE t REPLICA IDENTITY FULL, ENABLE ROW LEVEL SECURITY; CREATE PUBLICATION other FOR TABLE t (id)",
+    );
+    assert_says(&named(&node, "updates_refused").await, "detail", "ALTER TABLE public.t REPLICA IDENTITY DEFAULT");
+    assert_says(&named(&node, "rows_hidden").await, "detail", "public.t");
+    admin.run("ALTER TABLE t REPLICA IDENTITY DEFAULT; CREATE POLICY open ON t USING (true)");
+    all_gone(&node, "the cure").await;
+}
