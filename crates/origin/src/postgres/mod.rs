@@ -287,8 +287,8 @@ impl Loader for PostgresOrigin {
     }
 
     fn key_spelling(&self, key: &Key) -> KeySpelling {
-        // A change of a followed row invalidates all spellings of its key. Without writes, they need not share an entry,
-        // and a migration that tells them apart then shows as soon as any other change.
+        // A change of a followed row invalidates all spellings of its key. Without writes, they need not share an
+        // entry, and a migration that tells them apart then shows as soon as any other change.
         if self.follower.is_some() && !self.takes_writes() {
             return KeySpelling::Canonical;
         }

@@ -24,7 +24,7 @@ use crate::{
     config::{GroupSection, SecretWatch, Settings, WriteMode},
 };
 
-/// How often rejected statements are checked again. Each check may cost the database a connection and a line in its log.
+/// How often rejected statements are checked again. Each check may cost the database a connection and a log line.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(3);
 
 /// The groups that have started with rejected statements, each with the database's latest reason.

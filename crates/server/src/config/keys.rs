@@ -97,7 +97,8 @@ section! {
         transport: PeerProtocol = Choice(&[Keyword("grpc", PeerProtocol::Grpc), Keyword("http", PeerProtocol::Http)]), Default("grpc");
         /// The directory for durable state: unflushed writes, the node's clock reservation, its consent log and, with
         /// gossip, the other members' addresses. Each node needs its own directory on its own disk. Used if a group writes
-        /// to its origin, has an SQL origin or restarts warm, the nodes manage locks or have a quorum, or discovery is gossip.
+        /// to its origin, has an SQL origin or restarts warm, the nodes manage locks or have a quorum, or discovery is
+        /// gossip.
         data_dir: Option<PathBuf> = FilePath { expected: "the path of a directory" }, Optional("`larder-data` for write-behind and the hashes of SQL statements; without write-behind, versions and fencing tokens go backwards if the wall clock is set back while the node is down");
         /// This node's share of the keys, relative to the other nodes' weights. Static members all have weight 1.
         weight: u32 = IntegerRange { min: 1_u32, max: 1000 }, Default("1");
