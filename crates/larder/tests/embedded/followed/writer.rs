@@ -10,9 +10,14 @@ const IDS: RangeInclusive<u8> = 1..=6;
 /// A writer must not wait long for a transaction that stays open.
 const SETTINGS: &str = "SET lock_timeout = '10ms'";
 
-/// The errors that writers cause each other. Each aborts a transaction, as it would in an application.
-const CONFLICTS: [SqlState; 3] =
-    [SqlState::LOCK_NOT_AVAILABLE, SqlState::T_R_SERIALIZATION_FAILURE, SqlState::UNIQUE_VIOLATION];
+/// The errors that writers cause each other. Each aborts a transaction, as it would in an application. The server can
+/// report a lock timeout as a cancellation, if the statement has gone on to wait for another lock.
+const CONFLICTS: [SqlState; 4] = [
+    SqlState::LOCK_NOT_AVAILABLE,
+    SqlState::QUERY_CANCELED,
+    SqlState::T_R_SERIALIZATION_FAILURE,
+    SqlState::UNIQUE_VIOLATION,
+];
 
 /// The rows of a table that have an ID.
 #[derive(Clone, Copy)]
