@@ -3,7 +3,7 @@
 //! Every relation has the columns of a [table](super::schema), so each can take the place of any other. Rows are
 //! deterministic, because whatever picks some of them sorts by all columns first.
 
-use std::mem;
+use std::{mem, ops::RangeInclusive};
 
 use fastrand::Rng;
 
@@ -18,7 +18,7 @@ pub(super) const QUERIES: usize = 40;
 const COMPARISONS: u64 = 16;
 
 /// How many joins, subqueries and set operations a query may have.
-const SIZE_MAX: u8 = 5;
+const SIZES: RangeInclusive<u8> = 2..=5;
 
 const INTEGERS: [&str; 4] = ["id", "g", "r", "v"];
 
@@ -36,6 +36,13 @@ pub(super) fn compose(rng: &mut Rng) -> Workload {
 enum Kind {
     Integer,
     Text,
+}
+
+/// How a query grows at its start. An even mix would seldom leave a subquery directly on a partitioned table.
+#[derive(Clone, Copy, PartialEq)]
+enum Focus {
+    Joins,
+    Subqueries,
 }
 
 /// The names that an expression can use.
@@ -75,16 +82,18 @@ struct Composer<'rng> {
     rng: &'rng mut Rng,
     /// How much the query may still grow.
     room: u8,
+    focus: Focus,
     aliases: usize,
     views: Vec<String>,
 }
 
 impl<'rng> Composer<'rng> {
     fn new(number: usize, rng: &'rng mut Rng) -> Self {
-        let room = rng.u8(1..=SIZE_MAX);
+        let room = rng.u8(SIZES);
         let mut unread = Vec::from(TABLES);
         rng.shuffle(&mut unread);
-        Self { number, unread, rng, room, aliases: 0, views: Vec::new() }
+        let focus = if rng.bool() { Focus::Joins } else { Focus::Subqueries };
+        Self { number, unread, rng, room, focus, aliases: 0, views: Vec::new() }
     }
 
     /// Returns `None` if the query happens to leave a part of the key out.
@@ -100,14 +109,16 @@ impl<'rng> Composer<'rng> {
     }
 
     fn relation(&mut self, scope: &Scope) -> String {
-        if self.grows(15) {
+        if self.grows(10) {
             return self.set_operation(scope);
         }
-        if self.grows(8) {
+        if self.grows(6) {
             return self.with(scope);
         }
+        // A step in which rows affect each other tests the rules only below a join or a condition.
+        let forms = if self.is_at_start() { 25 } else { 11 };
         let Clause { sql, scope } = self.filtered_rows(scope);
-        match self.rng.u8(..20) {
+        match self.rng.u8(..forms) {
             0 | 1 => self.grouped(&sql, &scope),
             2 => format!("SELECT DISTINCT {} {sql}", self.outputs(&scope)),
             3 => format!("SELECT DISTINCT ON (2) {} {sql} ORDER BY 2, {ALL_COLUMNS}", self.outputs(&scope)),
@@ -128,13 +139,16 @@ impl<'rng> Composer<'rng> {
         format!("({}) {operator} ({})", self.relation(scope), self.relation(scope))
     }
 
-    /// The planner treats the branches of such a union like partitions, and gives each a copy of the conditions on it.
+    /// The planner treats a branch without `WHERE` like a partition, and gives it a copy of the conditions on the union.
     fn flat_union(&mut self, scope: &Scope) -> String {
         let mut branch = || {
             let table = self.table();
             let alias = self.alias();
-            let outputs = self.outputs(&scope.with_own(vec![alias.clone()]));
-            format!("SELECT {outputs} FROM {table} {alias}")
+            let scope = scope.with_own(vec![alias.clone()]);
+            let outputs = self.outputs(&scope);
+            let part = self.part(Kind::Integer, &scope).filter(|_| self.chance(30));
+            let filter = part.map(|part| format!(" WHERE {alias}.g = {part}")).unwrap_or_default();
+            format!("SELECT {outputs} FROM {table} {alias}{filter}")
         };
         format!("{} UNION ALL {}", branch(), branch())
     }
@@ -209,18 +223,19 @@ impl<'rng> Composer<'rng> {
 
     /// Returns `FROM` and `WHERE`.
     fn filtered_rows(&mut self, scope: &Scope) -> Clause {
-        let is_first = self.aliases == 0;
+        let key_percent = if self.is_at_start() { 75 } else { 15 };
+        let subquery_percent = if self.is_at_start() && self.focus == Focus::Subqueries { 80 } else { 25 };
         let Clause { sql, scope } = self.join_tree(scope);
         let mut conditions = Vec::new();
         if !scope.outer.is_empty() && self.chance(85) {
             conditions.push(self.equality(&scope.own, &scope.outer));
         }
         for (kind, number) in scope.parts.iter().zip(1..) {
-            if self.chance(if is_first { 80 } else { 25 }) {
+            if self.chance(key_percent) {
                 conditions.push(format!("{} = ${number}", self.column(*kind, &scope.own)));
             }
         }
-        if self.grows(40) {
+        if self.grows(subquery_percent) {
             conditions.push(self.subquery_condition(&scope));
         }
         if self.chance(20) {
@@ -231,7 +246,12 @@ impl<'rng> Composer<'rng> {
     }
 
     fn join_tree(&mut self, scope: &Scope) -> Clause {
-        if !self.grows(40) {
+        let percent = match self.focus {
+            Focus::Joins if self.is_at_start() => 65,
+            Focus::Subqueries if self.is_at_start() => 0,
+            _ => 20,
+        };
+        if !self.grows(percent) {
             let source = self.source(scope);
             return self.aliased(&source, scope);
         }
@@ -247,7 +267,12 @@ impl<'rng> Composer<'rng> {
         let right = self.join_tree(scope);
         let mut condition = self.equality(&left.scope.own, &right.scope.own);
         let scope = scope.with_own([left.scope.own, right.scope.own].concat());
-        if self.chance(30) {
+        if let Some(part) = self.part(Kind::Integer, &scope)
+            && self.chance(30)
+        {
+            condition = format!("{condition} AND {} = {part}", self.column(Kind::Integer, &scope.own));
+        }
+        if self.chance(20) {
             // A full join needs an equality that must hold.
             let operator = if kind != "FULL JOIN" && self.chance(20) { "OR" } else { "AND" };
             condition = format!("{condition} {operator} {}", self.condition(&scope));
@@ -259,10 +284,10 @@ impl<'rng> Composer<'rng> {
         if !scope.ctes.is_empty() && self.chance(60) {
             return self.pick(&scope.ctes);
         }
-        if self.grows(20) {
+        if self.grows(25) {
             return format!("({})", self.relation(scope));
         }
-        if self.grows(12) {
+        if self.grows(20) {
             return format!("({})", self.flat_union(scope));
         }
         if self.grows(10) {
@@ -364,6 +389,11 @@ impl<'rng> Composer<'rng> {
     fn alias(&mut self) -> String {
         self.aliases += 1;
         format!("x{}", self.aliases)
+    }
+
+    /// Returns whether the query or view has no scan yet.
+    const fn is_at_start(&self) -> bool {
+        self.aliases == 0
     }
 
     /// Decides whether the query grows here, and takes the room for that.

@@ -18,7 +18,7 @@ const SCHEMA: &str = r#"
     CREATE TABLE "Odd (One)" (LIKE a INCLUDING ALL);
     CREATE FUNCTION twice(int) RETURNS int IMMUTABLE RETURN 2 * $1;"#;
 
-const SELECTS: [&str; 17] = [
+const SELECTS: [&str; 20] = [
     "SELECT id FROM a WHERE g = $1 ORDER BY v, id LIMIT 1 OFFSET $2 - 1",
     "SELECT id, twice(v) FROM a WHERE twice(g) = $1",
     "SELECT row_to_json(a) FROM a WHERE g = $1",
@@ -34,6 +34,10 @@ const SELECTS: [&str; 17] = [
     "SELECT id FROM derived WHERE next = $1",
     "SELECT id FROM secured WHERE g = $1",
     "SELECT b.v FROM unsecured JOIN b ON b.r = unsecured.id WHERE unsecured.g = $1",
+    // The plan names the scan of `b` above a step in which its rows affect each other.
+    "SELECT x.* FROM a JOIN (SELECT v, id, r FROM b ORDER BY v, id LIMIT 3) x ON x.r = a.id WHERE a.g = $1",
+    "SELECT x.* FROM a JOIN (SELECT r, rank() OVER (ORDER BY v), v FROM b) x ON x.r = a.id WHERE a.g = $1",
+    "SELECT x.* FROM a JOIN (SELECT DISTINCT ON (v) v, r, id FROM b ORDER BY v, id) x ON x.r = a.id WHERE a.g = $1",
     // The plan shows each subquery with only the argument of the first branch, which is a column or the key.
     "SELECT id, (SELECT sum(b.v) FROM b WHERE b.r = parted.r) FROM parted WHERE g = $1",
     "SELECT x.r, x.v FROM (SELECT $1::int AS r, v FROM a UNION ALL SELECT r, v FROM a) x
