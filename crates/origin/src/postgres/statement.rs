@@ -11,6 +11,7 @@ use futures_util::{
     future::{join_all, try_join3},
 };
 use larder_core::{Excerpt, Version};
+use tokio::time::Instant;
 use tokio_postgres::{
     Client, Column, Error, Row, RowStream, Statement,
     error::{Severity, SqlState},
@@ -67,6 +68,8 @@ pub(super) struct PreparedStatements {
     pub(super) spelled_as: Arc<[KeyType]>,
     /// How long the session lets a write wait for a lock.
     pub(super) lock_timeout: Duration,
+    /// The parameters have the types that the schema gave them at this time, or later.
+    pub(super) prepared_at: Instant,
 }
 
 /// A prepared statement that loads values.
@@ -236,6 +239,7 @@ impl PreparedStatements {
         pattern: &KeyPattern,
         use_names: bool,
     ) -> Result<Self, PrepareError> {
+        let prepared_at = Instant::now();
         let selects = async {
             let row_key = check_row_columns(client, sql).await?;
             let select =
@@ -284,7 +288,16 @@ impl PreparedStatements {
                 write.key_precision = precision;
             }
         }
-        Ok(Self { select, select_many, upsert, delete, upsert_many, spelled_as: types.into(), lock_timeout })
+        Ok(Self {
+            select,
+            select_many,
+            upsert,
+            delete,
+            upsert_many,
+            spelled_as: types.into(),
+            lock_timeout,
+            prepared_at,
+        })
     }
 
     /// Prepares named statements on a direct connection.

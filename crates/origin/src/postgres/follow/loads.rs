@@ -12,6 +12,8 @@ use tokio_postgres::Error;
 
 use super::server::{IS_READ_ONLY, session_id};
 use crate::postgres::{
+    column_type::ColumnType,
+    key_type::KeyType,
     pool::{ConnectError, PooledConnection, PostgresPool},
     pooler::query_text,
     quota::Purpose,
@@ -55,11 +57,11 @@ impl LoadGuard {
 
     /// Returns a connection for a load. One that is in doubt is checked first, and replaced if it fails.
     pub(super) async fn acquire(&self) -> Result<PooledConnection, ConnectError> {
-        let connection = self.pool.acquire(Purpose::Load).await?;
+        let mut connection = self.pool.acquire(Purpose::Load).await?;
         let doubted_at = self.state.lock().doubted_at;
         let Some(doubted_at) = doubted_at.filter(|time| connection.opened_at() <= *time) else { return Ok(connection) };
         let is_sound = refresh(&connection, doubted_at).await.unwrap_or(false);
-        if is_sound && self.is_followed_at(&connection).await {
+        if is_sound && self.is_followed_at(&connection).await && retype(&mut connection, doubted_at).await {
             return Ok(connection);
         }
         self.pool.retire_connections_from_before(doubted_at);
@@ -89,4 +91,12 @@ async fn refresh(connection: &PooledConnection, doubted_at: Instant) -> Result<b
     let is_read_only = query_text(connection.client(), &format!("DISCARD PLANS; SELECT {IS_READ_ONLY}")).await?;
     *connection.refreshed_at().lock() = began;
     Ok(is_read_only.as_deref() == Some("f"))
+}
+
+/// Prepares a statement again if it takes text, which it would go on comparing as text with a column that has become a
+/// `citext`. Other changes of a type make the statement or the key fail. Returns `false` if it can't be prepared.
+async fn retype(connection: &mut PooledConnection, doubted_at: Instant) -> bool {
+    let prepared = connection.prepared();
+    let takes_text = prepared.select.key_types.contains(&KeyType::Column(ColumnType::Text));
+    !takes_text || prepared.prepared_at > doubted_at || connection.reprepare(None).await
 }

@@ -14,6 +14,8 @@ pub(in crate::postgres) struct TreeNode {
     pub(in crate::postgres) kind: String,
     /// The numbers in each field.
     fields: BTreeMap<String, Vec<u32>>,
+    /// The quoted strings in its fields. Those of an alias are the names of its columns.
+    strings: Vec<String>,
     /// The places of the nodes in each field.
     children: BTreeMap<String, Vec<usize>>,
 }
@@ -56,6 +58,7 @@ impl QueryTree {
                     nodes.push(node);
                 }
                 (_, Some((_, field))) if token.starts_with(':') => token[1..].clone_into(field),
+                (_, Some((node, _))) if token.starts_with('"') => node.strings.push(unquote(token)),
                 (_, Some((node, field))) => node.fields.entry(field.clone()).or_default().extend(token.parse::<u32>()),
                 (_, None) => {}
             }
@@ -106,6 +109,14 @@ impl QueryTree {
         secured
     }
 
+    /// Returns each mention of a relation, with the names that it has for the columns, from the first column on.
+    pub(in crate::postgres) fn column_names(&self) -> impl Iterator<Item = (u32, &[String])> {
+        self.relation_nodes().filter_map(|(relation, node)| {
+            let alias = &self.nodes[*node.children.get("eref")?.first()?];
+            Some((relation, &alias.strings[..]))
+        })
+    }
+
     fn relation_nodes(&self) -> impl Iterator<Item = (u32, &TreeNode)> {
         self.nodes.iter().filter_map(|node| Some((node.number("relid").filter(|id| *id != 0)?, node)))
     }
@@ -114,6 +125,14 @@ impl QueryTree {
         let ids = self.nodes.iter().flat_map(|node| fields.iter().filter_map(|field| node.number(field)));
         ids.filter(|id| *id != 0).collect()
     }
+}
+
+fn unquote(token: &str) -> String {
+    let mut chars = token[1..].strip_suffix('"').unwrap_or_default().chars();
+    let unescaped =
+        std::iter::from_fn(|| chars.next().and_then(|char| if char == '\\' { chars.next() } else { Some(char) }));
+    // The server wraps its lines at any space.
+    String::from_iter(unescaped).replace('\n', " ")
 }
 
 /// Splits at spaces and brackets, unless a backslash makes them part of a name.
@@ -146,6 +165,7 @@ mod tests {
         );
         assert_eq!(tree.relations(), [16_400].into());
         assert_eq!(tree.selected_columns(), [(16_400, [0, 1, 3].into())].into());
+        assert_eq!(Vec::from_iter(tree.column_names()), [(16_400, &["x{".to_owned(), "y\\".to_owned()][..])]);
         assert_eq!(tree.functions(), [67, 870].into());
         assert_eq!(tree.collations(), [100].into());
     }

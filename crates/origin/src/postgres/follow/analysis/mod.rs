@@ -2,6 +2,7 @@
 
 mod clock;
 mod needs;
+mod planning;
 mod publication;
 mod purity;
 mod query;
@@ -11,7 +12,6 @@ mod table;
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use parking_lot::Mutex;
-use serde_json::Value as Json;
 use tokio::{
     sync::Semaphore,
     time::{Instant, sleep, timeout},
@@ -27,7 +27,7 @@ pub(super) use self::{
 use self::{publication::PublicationOptions, relations::Relations};
 use super::{
     FollowError,
-    rules::{self, Comparable},
+    rules::Comparable,
     server::{DirectConnection, SERVER_ID, SESSION_HASH, ServerState},
 };
 use crate::{
@@ -36,11 +36,10 @@ use crate::{
         pool::PostgresPool,
         pooler::query_text,
         quota::Purpose,
-        row::unterminated,
         servers::PostgresServers,
         watch::{CatalogWatch, Fingerprint, Fingerprinter, QueryTree},
     },
-    sql::{KeyPattern, replace_parameters},
+    sql::KeyPattern,
 };
 
 /// How long an analysis may usually take, including its connections.
@@ -50,15 +49,6 @@ pub(super) const ANALYSIS_TIME_MAX: Duration = Duration::from_secs(15);
 const CONCURRENT_ANALYSES_MAX: usize = 2;
 
 const SESSION_CHECK_INTERVAL: Duration = Duration::from_secs(15);
-
-/// Before PostgreSQL 17, a plan also calls the results of subqueries `$0`, `$1` and so on. The key's parts are moved
-/// behind this many unused parameters, so that they can be told from those.
-const UNUSED_PARAMETERS: usize = 100;
-
-/// Makes the plan hold for every key, and show every partition.
-const PLANNER_SETTINGS: &str = "
-    SET LOCAL plan_cache_mode = force_generic_plan; SET LOCAL enable_partition_pruning = off;
-    SET LOCAL constraint_exclusion = off; SET LOCAL max_parallel_workers_per_gather = 0";
 
 const LOAD_SESSION: &str = "
     pg_is_in_recovery(), current_user::text,
@@ -205,26 +195,10 @@ impl Analyser {
         }
         let relations = Relations::read(client, tree, watch, is_load_user).await?;
         let tables = relations.tables(client).await?;
-        let plan = self.read_plan(client, statement.params().len()).await?;
         let parts = Vec::from_iter(statement.params().iter().map(|it| Comparable::of_type(it.oid())));
         let shapes = Vec::from_iter(tables.values().map(|table| &table.shape));
-        let rules = rules::derive(&plan, &shapes, &parts, UNUSED_PARAMETERS + 1)
-            .map_err(|node| FollowError::refusal(format!("is run with an unknown {node}"), "use listen instead"))?;
+        let rules = planning::derive_rules(client, &self.select, &shapes, &parts).await?;
         AnalysedQuery::new(tree, &relations, tables, rules, PublicationOptions::read(client).await?)
-    }
-
-    async fn read_plan(&self, client: &Client, parts: usize) -> Result<Json, FollowError> {
-        let select =
-            replace_parameters(unterminated(&self.select), |number| format!("${}", number + UNUSED_PARAMETERS));
-        let types = ["int"; UNUSED_PARAMETERS].join(",");
-        let arguments = vec!["NULL"; UNUSED_PARAMETERS + parts].join(",");
-        client.batch_execute(PLANNER_SETTINGS).await?;
-        client.execute_typed(&format!("PREPARE larder_query ({types}) AS {select}\n"), &[]).await?;
-        let explain = format!("EXPLAIN (VERBOSE, COSTS OFF, FORMAT JSON) EXECUTE larder_query ({arguments})");
-        let plan = serde_json::from_str::<Json>(&query_text(client, &explain).await?.unwrap_or_default());
-        let mut plan =
-            plan.map_err(|error| FollowError::refusal(format!("has an unreadable plan ({error})"), "simplify it"))?;
-        Ok(plan.pointer_mut("/0/Plan").map(Json::take).unwrap_or_default())
     }
 }
 

@@ -41,11 +41,14 @@ const COLUMNS: &str = "
 
 const HAS_LOOSE_COLLATION: &str = "SELECT FROM pg_collation WHERE oid = ANY($1) AND NOT collisdeterministic LIMIT 1";
 
+/// A plan prints a user's operator like the built-in one that it hides.
+const USERS_EQUALITIES: &str = "SELECT oprleft, oprright FROM pg_operator WHERE oprname = '=' AND oid >= $1";
+
 /// The tables and views that a query names, with their partitions and their parents.
 pub(super) struct Relations {
     by_oid: BTreeMap<u32, Relation>,
-    /// Whether equal texts are the same texts, under all of the query's collations.
-    is_text_exact: bool,
+    /// The types whose values may be equal in this query although their texts differ.
+    inexact: Vec<Comparable>,
 }
 
 struct Relation {
@@ -64,6 +67,9 @@ struct Relation {
     columns: Vec<RelationColumn>,
     /// The numbers of the columns that the query reads through this name.
     selected: Option<BTreeSet<i32>>,
+    /// The names that a plan may print for its columns in place of their own: a query's aliases, and the names that they had
+    /// when a view was created.
+    aliases: BTreeSet<String>,
 }
 
 struct RelationColumn {
@@ -104,10 +110,10 @@ impl Relations {
                 relation.columns.push(RelationColumn::from_row(&row)?);
             }
         }
-        let collations = Vec::from_iter(tree.collations());
-        let is_text_exact =
-            client.query_typed(HAS_LOOSE_COLLATION, &[(&collations, Type::OID_ARRAY)]).await?.is_empty();
-        Ok(Self { by_oid, is_text_exact })
+        for (oid, names) in tree.column_names() {
+            by_oid.entry(oid).and_modify(|relation| relation.add_aliases(names));
+        }
+        Ok(Self { by_oid, inexact: read_inexact_types(client, tree).await? })
     }
 
     pub(super) fn name(&self, oid: u32) -> Option<&str> {
@@ -135,9 +141,12 @@ impl Relations {
 
     fn to_table(&self, oid: u32, relation: &Relation, memberships: Vec<Membership>) -> Table {
         let lineage = Vec::from_iter(relation.lineage.iter().filter_map(|oid| self.by_oid.get(oid)));
-        let comparable = relation.columns.iter().filter(|column| !column.is_generated).filter_map(|column| {
-            let comparable = Comparable::of_type(column.type_oid)?;
-            (comparable != Comparable::Text || self.is_text_exact).then(|| (column.name.clone(), comparable))
+        let is_alias = |column: &RelationColumn| lineage.iter().any(|relation| relation.aliases.contains(&column.name));
+        let has_true_names = !relation.columns.iter().any(is_alias);
+        let comparable = relation.columns.iter().filter(|column| has_true_names && !column.is_generated);
+        let comparable = comparable.filter_map(|column| {
+            let comparable = Comparable::of_type(column.type_oid).filter(|it| !self.inexact.contains(it))?;
+            Some((column.name.clone(), comparable))
         });
         let shape = TableShape {
             oid,
@@ -167,6 +176,19 @@ impl Relations {
     }
 }
 
+async fn read_inexact_types(client: &Client, tree: &QueryTree) -> Result<Vec<Comparable>, Error> {
+    let mut inexact = Vec::new();
+    let collations = Vec::from_iter(tree.collations());
+    if client.query_typed_opt(HAS_LOOSE_COLLATION, &[(&collations, Type::OID_ARRAY)]).await?.is_some() {
+        inexact.push(Comparable::Text);
+    }
+    for row in client.query_typed(USERS_EQUALITIES, &[(&FIRST_USER_OID, Type::OID)]).await? {
+        let [left, right] = [row.try_get(0)?, row.try_get(1)?].map(Comparable::of_type);
+        inexact.extend(left.filter(|_| left == right));
+    }
+    Ok(inexact)
+}
+
 impl Relation {
     fn from_row(row: &Row, selected: Option<BTreeSet<i32>>) -> Result<Self, Error> {
         Ok(Self {
@@ -183,6 +205,7 @@ impl Relation {
             lineage: row.try_get("lineage")?,
             columns: Vec::new(),
             selected,
+            aliases: BTreeSet::new(),
         })
     }
 
@@ -202,6 +225,14 @@ impl Relation {
             _ => ("a foreign table or a sequence, whose changes are not reported", "leave it out"),
         };
         Err(FollowError::refusal(format!("reads {}, {what}", self.name), remedy))
+    }
+
+    /// Takes note of the names that one mention of the relation has for its columns.
+    fn add_aliases(&mut self, names: &[String]) {
+        for column in &self.columns {
+            let name = usize::try_from(column.number - 1).ok().and_then(|place| names.get(place));
+            self.aliases.extend(name.filter(|name| **name != column.name).cloned());
+        }
     }
 
     fn columns_that(&self, is_chosen: impl Fn(&RelationColumn) -> bool) -> BTreeSet<String> {

@@ -82,6 +82,16 @@ async fn load_after_the_group_was_emptied_uses_no_earlier_plan() {
 
 #[tokio::test]
 #[ignore = "needs postgres"]
+async fn load_after_the_group_was_emptied_compares_its_key_in_the_present_type() {
+    let (server, admin) = start_with("CREATE EXTENSION citext; CREATE TABLE t AS SELECT 'Kim' AS name");
+    let origin = origin(&server.url(), "SELECT name FROM t WHERE name = $1");
+    assert_eq!(load_text(&origin, 1, "kim").await, "[]");
+    admin.run("ALTER TABLE t ALTER name TYPE citext");
+    assert_eq!(load_text(&origin, 2, "kim").await, r#"[{"name":"Kim"}]"#);
+}
+
+#[tokio::test]
+#[ignore = "needs postgres"]
 async fn query_is_not_followed_if_its_names_mean_other_tables_to_the_listener() {
     let (server, admin) = start_with(&format!(
         "{SHOP}; CREATE PUBLICATION larder FOR ALL TABLES; CREATE SCHEMA larder; CREATE TABLE larder.prices (LIKE prices);

@@ -59,6 +59,31 @@ async fn query_whose_result_can_change_by_itself_is_refused() {
 
 #[tokio::test]
 #[ignore = "needs postgres"]
+async fn equality_that_is_not_what_the_plan_prints_narrows_nothing() {
+    let (server, admin) = start_with(
+        r#"CREATE TABLE t (id int PRIMARY KEY, a int, "b c" int, code varchar) PARTITION BY LIST (id);
+        CREATE TABLE t1 PARTITION OF t DEFAULT; CREATE VIEW shown AS SELECT id, a FROM t"#,
+    );
+    let swap = r#"ALTER TABLE t RENAME a TO former; ALTER TABLE t RENAME "b c" TO a"#;
+    let operator =
+        "CREATE FUNCTION alike(varchar, varchar) RETURNS bool IMMUTABLE LANGUAGE plpgsql AS 'BEGIN RETURN true; END';
+        CREATE OPERATOR = (function = alike, leftarg = varchar, rightarg = varchar)";
+    for (migration, select, narrows) in [
+        ("", r#"SELECT id FROM t AS x (id, other) WHERE "b c" = $1"#, true),
+        ("", r#"SELECT id FROM t AS x (id, "b c", other) WHERE "b c" = $1"#, false),
+        ("", "SELECT id FROM shown WHERE a = $1", true),
+        (swap, "SELECT id FROM shown WHERE a = $1", false),
+        ("", "SELECT id FROM t WHERE code = $1", true),
+        (operator, "SELECT id FROM t WHERE code = $1", false),
+    ] {
+        admin.run(migration);
+        let told = explanation(&server.url(), select).await;
+        assert_eq!(told.contains("invalidates the keys whose"), narrows, "{select}: {told}");
+    }
+}
+
+#[tokio::test]
+#[ignore = "needs postgres"]
 async fn query_is_not_followed_while_changes_could_be_missed() {
     let (server, admin) = start_with(SHOP);
     let origin = origin(&server.url(), LIST);
