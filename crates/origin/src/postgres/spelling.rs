@@ -50,11 +50,15 @@ pub(super) async fn spelled_as(
         _ if has_other_type && key_type.has_spellings() => false,
         KeyType::Citext => is_compared_as(client, sql, key_type).await? && is_true(client, FOLDS_AS_ASCII).await?,
         KeyType::Padded => is_compared_as(client, sql, key_type).await?,
-        // A comparison never converts a number to text.
-        KeyType::Numeric => sql.delete.iter().chain([&sql.select]).all(|sql| ComparedKey::of(sql).is_some()),
+        KeyType::Numeric => sql.delete.iter().chain([&sql.select]).all(|sql| is_compared_as_number(sql)),
         _ => true,
     };
     Ok(if holds { key_type } else { KeyType::Column(ColumnType::Text) })
+}
+
+/// A comparison never converts a number to text. A cast may, unless it is the one that makes the key a number.
+fn is_compared_as_number(statement: &str) -> bool {
+    ComparedKey::of(statement).is_some_and(|key| key.uses == 1 || key.uncast.is_none())
 }
 
 /// Returns whether `select` and `delete` use the key only in one comparison, which the server makes in `key_type`.

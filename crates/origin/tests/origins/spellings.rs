@@ -261,6 +261,7 @@ async fn postgres_key_is_folded_only_if_its_comparison_ignores_the_spelling() {
         ("price BETWEEN 1 AND $1 OR price >= $1", "1.50", true),
         ("length(name) = $1::numeric", "1.50", true),
         ("name = $1::numeric::text", "1.50", false),
+        ("price = $1 OR name = $1::text", "1.50", false),
         ("city = $1", "Kim", true),
         ("/* city = $1 */ name = $1", "Kim", false),
         ("town = $1", "aA", false),

@@ -8,7 +8,7 @@ use larder::{
     origin::{Explanation, PostgresOrigin},
 };
 
-use super::{Failure, escaped, print, run_single_threaded};
+use super::{Failure, print, run_single_threaded};
 use crate::{
     cli::parsers::path_parser,
     config::{OriginConfig, Override, PostgresOriginConfig, Settings},
@@ -25,7 +25,7 @@ pub(crate) struct ExplainArgs {
     /// Explains only this group. Repeat it for several.
     #[arg(long = "group", value_name = "NAME")]
     groups: Vec<String>,
-    /// Prints only the statements that an administrator runs once.
+    /// Prints only the statements that publish the tables, which their owner runs.
     #[arg(long)]
     sql: bool,
 }
@@ -34,26 +34,29 @@ pub(crate) struct ExplainArgs {
 pub(crate) fn run(args: &ExplainArgs) -> Result<(), Failure> {
     let path = Some(args.config.as_path());
     let config = Settings::load(path, &args.set).map_err(|errors| Failure::invalid_config(path, &errors))?;
+    let mut sections = Vec::new();
     let mut explained = Vec::new();
     let mut failures = Vec::new();
     for (name, origin) in chosen_origins(&config, &args.groups)? {
         match run_single_threaded(async { Ok(explain(origin).await) })? {
-            Ok(explanation) => explained.extend(explanation.map(|explanation| (name, explanation))),
+            Ok((text, explanation)) => {
+                sections.push(format!("[{name}]\n{text}"));
+                explained.extend(explanation.map(|explanation| (name, explanation)));
+            }
             Err(error) => failures.push(format!("groups.{name}.origin: {}", Excerpt(error))),
         }
     }
-    if explained.is_empty() && failures.is_empty() {
+    let has_output = if args.sql { !explained.is_empty() } else { !sections.is_empty() };
+    if !has_output && failures.is_empty() {
         return Err(Failure::failed("no group follows its query: set follow = true on a PostgreSQL origin"));
     }
     let different_databases = explained.windows(2).find(|pair| !pair[0].1.has_same_database(&pair[1].1));
     if !args.sql {
-        let sections = Vec::from_iter(explained.iter().map(|(name, explanation)| format!("[{name}]\n{explanation}")));
-        // The names come from the database, and a file is read at a terminal later.
-        print(escaped(sections.join("\n").as_bytes()).as_bytes())?;
+        print(sections.join("\n").as_bytes())?;
     } else if let Some([(one, _), (other, _)]) = different_databases {
         failures.push(format!("{one} and {other} read different databases: choose the groups of one with --group"));
         return Err(Failure::usage(failures.join("\n")));
-    } else if !explained.is_empty() {
+    } else if has_output {
         print(Explanation::setup_sql(explained.iter().map(|(_, explanation)| explanation)).as_bytes())?;
     }
     if failures.is_empty() { Ok(()) } else { Err(Failure::failed(failures.join("\n"))) }
@@ -77,16 +80,20 @@ fn chosen_origins<'config>(
     Ok(origins)
 }
 
-/// A query that is not followed has no explanation, and fails only if its database rejects it.
-async fn explain(config: &PostgresOriginConfig) -> Result<Option<Explanation>, LoadError> {
+/// Returns what there is to say about a group. A query that is not followed has no explanation, and fails only if its
+/// database rejects it.
+async fn explain(config: &PostgresOriginConfig) -> Result<(String, Option<Explanation>), LoadError> {
     let origin = PostgresOrigin::new(config.settings());
     if config.follow {
-        return origin?.explain().await.map(Some);
+        let explanation = origin?.explain().await?;
+        return Ok((explanation.to_string(), Some(explanation)));
     }
-    // The administrator's machine may lack the certificates or the login for that database.
-    let Ok(origin) = origin else { return Ok(None) };
-    match origin.check().await {
-        Err(error) if error.is_about_statement() => Err(error.into()),
-        Ok(_) | Err(_) => Ok(None),
-    }
+    let outcome = match async { origin?.check().await }.await {
+        Ok(true) => "The database accepts it".to_owned(),
+        Ok(false) => "It was not checked, because the database can't be reached".to_owned(),
+        Err(error) if error.is_about_statement() => return Err(error.into()),
+        // This machine may lack the certificates or the login for that database.
+        Err(error) => format!("It was not checked ({})", Excerpt(error)),
+    };
+    Ok((format!("The query is not followed. {outcome}.\n"), None))
 }

@@ -171,6 +171,8 @@ impl PostgresServer {
                 "max_wal_senders=0",
                 "jit=off",
                 "logging_collector=off",
+                // A stop waits for a client that is connecting, which may run on the very thread that waits for the stop.
+                "authentication_timeout=5s",
             ]
             .map(str::to_owned),
         );

@@ -19,6 +19,8 @@ pub struct Explanation {
     lines: Vec<String>,
     /// The names of the tables to publish, as SQL needs them.
     tables: BTreeSet<String>,
+    /// The names of the partitioned tables that stand for some of those.
+    roots: BTreeSet<String>,
     server: u64,
 }
 
@@ -42,7 +44,8 @@ impl Explanation {
         }
         let obstacles = [server.check(), query.check_publication()].into_iter().filter_map(Result::err);
         lines.extend(obstacles.map(|obstacle| format!("The query is not followed yet, because {obstacle}.")));
-        Self { lines, tables: query.to_publish.clone(), server: server.id }
+        let tables = query.tables.values().map(|table| table.shape.name.clone()).collect();
+        Self { lines, tables, roots: query.roots.clone(), server: server.id }
     }
 
     /// Returns whether the same statements can set both queries up.
@@ -55,7 +58,13 @@ impl Explanation {
     /// be followed. They only add to the publication `larder`, and can be run again.
     #[must_use]
     pub fn setup_sql<'all>(explanations: impl IntoIterator<Item = &'all Self>) -> String {
-        setup_sql(&explanations.into_iter().flat_map(|explanation| &explanation.tables).map(String::as_str).collect())
+        let mut tables = BTreeSet::new();
+        let mut roots = BTreeSet::new();
+        for explanation in explanations {
+            tables.extend(&explanation.tables);
+            roots.extend(&explanation.roots);
+        }
+        setup_sql(tables.into_iter().chain(roots))
     }
 }
 
@@ -114,6 +123,8 @@ fn describe_updates(table: &Table) -> Vec<String> {
     let used = Vec::from_iter(table.shape.used.iter().map(|column| Excerpt(column).to_string())).join(", ");
     let mut lines = vec![if used.is_empty() {
         "Updates don't count.".to_owned()
+    } else if !table.generated.is_disjoint(&table.shape.used) {
+        "Every update may count, because the query uses a generated column.".to_owned()
     } else {
         format!("An update counts only if it changes one of: {used}.")
     }];

@@ -30,13 +30,14 @@ use larder_core::{
     internal::{QueryFeed, QuerySubscription},
 };
 use tokio::time::{Instant, sleep_until};
+use tokio_postgres::error::SqlState;
 
 pub use self::explain::Explanation;
 use self::{
     analysis::{ANALYSIS_TIME_MAX, Analyser},
     loads::LoadGuard,
     probe::UrlProbe,
-    stream::{DatabaseFeed, moved_error},
+    stream::DatabaseFeed,
 };
 use super::{
     PostgresConfig,
@@ -55,6 +56,8 @@ enum FollowError {
     /// This may pass, or an administrator can cure it while the nodes run.
     #[error("{0}")]
     Unavailable(String),
+    #[error("the database has moved to another server, or has new settings")]
+    Moved,
 }
 
 impl FollowError {
@@ -66,7 +69,12 @@ impl FollowError {
 
 impl From<tokio_postgres::Error> for FollowError {
     fn from(error: tokio_postgres::Error) -> Self {
-        Self::Unavailable(format!("a query of the feed has failed: {}", root_cause(&error)))
+        let cause = Excerpt(root_cause(&error));
+        Self::Unavailable(if error.code() == Some(&SqlState::INSUFFICIENT_PRIVILEGE) {
+            format!("Larder's role lacks a privilege ({cause}): run GRANT SELECT ON … TO … for each table of the query")
+        } else {
+            format!("a query of the feed has failed: {cause}")
+        })
     }
 }
 
@@ -112,7 +120,7 @@ impl QueryFollower {
         match self.analyser.analyse(ANALYSIS_TIME_MAX).await.and_then(|analysis| analysis.query) {
             Err(FollowError::Refused(error)) => Err(error),
             // The listeners report the rest, and keep trying.
-            Ok(_) | Err(FollowError::Unavailable(_)) => Ok(()),
+            Ok(_) | Err(FollowError::Unavailable(_) | FollowError::Moved) => Ok(()),
         }
     }
 
@@ -171,7 +179,11 @@ impl Probes {
         let Analyser { servers, pool, .. } = &*self.analyser;
         let began = Instant::now();
         // Otherwise the next analysis would find the former server through the pool's connections.
-        let retire = |_: &FollowError| pool.retire_connections_from_before(began);
+        let retire = |error: &FollowError| {
+            if matches!(error, FollowError::Moved) {
+                pool.retire_connections_from_before(began);
+            }
+        };
         let next_at = self.of_loads.check(pool.servers(), server).await.inspect_err(retire)?;
         Ok(next_at.min(self.of_stream.check(servers, server).await?))
     }
@@ -187,7 +199,7 @@ impl Probes {
         };
         tokio::select! {
             error = other_server => error,
-            () = self.analyser.wait_for_other_session(session) => moved_error(),
+            () = self.analyser.wait_for_other_session(session) => FollowError::Moved,
         }
     }
 }

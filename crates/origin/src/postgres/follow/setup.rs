@@ -2,17 +2,15 @@
 //!
 //! They alter no table and need no superuser. The first statement checks everything, so that a missing privilege leaves
 //! nothing half done. Each table then has a transaction of its own, because one that held several locks could deadlock
-//! with the application.
-
-use std::collections::BTreeSet;
+//! with the application. That is why a partitioned table is published last, and then replaces its partitions.
 
 use larder_core::internal::disrupts_line;
 
 use super::analysis::{HAS_SAFE_IDENTITY, MEMBERSHIPS};
 
-/// `tables` has the names as SQL needs them.
-pub(super) fn setup_sql(tables: &BTreeSet<&str>) -> String {
-    let names = Vec::from_iter(tables.iter().map(|table| to_literal(table)));
+/// `tables` has the names as SQL needs them, with partitions before their partitioned table.
+pub(super) fn setup_sql<'all>(tables: impl Iterator<Item = &'all String>) -> String {
+    let names = Vec::from_iter(tables.map(|table| to_literal(table)));
     let trials = String::from_iter(names.iter().map(|name| format!("  CALL pg_temp.larder_publish({name}, true);\n")));
     let calls = String::from_iter(names.iter().map(|name| format!("CALL pg_temp.larder_publish({name}, false);\n")));
     format!(
@@ -20,7 +18,8 @@ pub(super) fn setup_sql(tables: &BTreeSet<&str>) -> String {
 -- Run this as the owner of the tables. It adds them to the publication larder, and can be run again.
 --
 -- A published table can't be updated or deleted from while it has no key, as in the middle of a migration that
--- replaces its primary key. It also can't be made unlogged. This statement unpublishes a table:
+-- replaces its primary key. It also can't be made unlogged. This statement unpublishes a table, or a
+-- partitioned table with its partitions:
 --   ALTER PUBLICATION larder DROP TABLE name;
 DO $setup$
 BEGIN
@@ -30,9 +29,12 @@ BEGIN
         format('GRANT CREATE ON DATABASE %I TO %I', current_database(), current_user);
     END IF;
     CREATE PUBLICATION larder;
-    IF current_setting('server_version_num')::int >= 180000 THEN
-      EXECUTE 'ALTER PUBLICATION larder SET (publish_generated_columns = stored)';
-    END IF;
+  END IF;
+  -- Since PostgreSQL 18, a table with a full replica identity and a generated column can't be updated otherwise.
+  IF EXISTS (SELECT FROM pg_publication WHERE pubname = 'larder' AND to_jsonb(pg_publication) ->> 'pubgencols' = 'n'
+    AND pg_has_role(pubowner, 'USAGE'))
+  THEN
+    EXECUTE 'ALTER PUBLICATION larder SET (publish_generated_columns = stored)';
   END IF;
 
   -- Gives up rather than keep the application waiting behind its lock. Run the statements again if it does.
@@ -41,6 +43,9 @@ BEGIN
   DECLARE
     owner regrole;
     unsafe regclass;
+    family regclass[];
+    listed regclass[];
+    unlisted regclass;
   BEGIN
     IF EXISTS (SELECT {MEMBERSHIPS}
       AND pubname = 'larder')
@@ -56,17 +61,27 @@ BEGIN
       RAISE 'only the owner of % can publish it: run this as % or as a member of that role', followed, owner;
     END IF;
     IF NOT is_trial THEN
-      -- The changes of a transaction that is still open would never be published.
-      EXECUTE (SELECT format('LOCK TABLE %s %s IN SHARE MODE', CASE relkind WHEN 'r' THEN 'ONLY' END, followed)
+      -- The changes of a transaction that is still open would never be published. A partitioned table has no rows of its
+      -- own, so its lock only keeps new partitions out.
+      EXECUTE (SELECT format('LOCK TABLE ONLY %s IN SHARE %s MODE', followed, CASE relkind WHEN 'p' THEN 'UPDATE EXCLUSIVE' END)
         FROM pg_class WHERE oid = followed);
     END IF;
-    SELECT oid INTO unsafe FROM pg_class
-    WHERE oid = ANY(followed || ARRAY(SELECT relid FROM pg_partition_tree(followed))) AND NOT {HAS_SAFE_IDENTITY};
+    family := followed || ARRAY(SELECT relid FROM pg_partition_tree(followed));
+    SELECT oid INTO unsafe FROM pg_class WHERE oid IN (SELECT unnest(family)) AND NOT {HAS_SAFE_IDENTITY};
     IF FOUND THEN
       RAISE 'publishing % would make its updates fail: give it a primary key as its replica identity', unsafe;
     END IF;
-    IF NOT is_trial THEN
-      EXECUTE format('ALTER PUBLICATION larder ADD TABLE ONLY %s', followed);
+    IF is_trial THEN
+      RETURN;
+    END IF;
+    listed := ARRAY(SELECT prrelid FROM pg_publication_rel JOIN pg_publication ON pg_publication.oid = prpubid
+      WHERE pubname = 'larder' AND prrelid IN (SELECT unnest(family)));
+    FOR unlisted IN SELECT relid FROM pg_partition_tree(followed) WHERE isleaf EXCEPT SELECT unnest(listed) LOOP
+      EXECUTE format('LOCK TABLE ONLY %s IN SHARE MODE NOWAIT', unlisted);
+    END LOOP;
+    EXECUTE format('ALTER PUBLICATION larder ADD TABLE ONLY %s', followed);
+    IF cardinality(listed) > 0 THEN
+      EXECUTE 'ALTER PUBLICATION larder DROP TABLE ONLY ' || array_to_string(listed, ', ONLY ');
     END IF;
   END $$;
 

@@ -34,7 +34,7 @@ const FAMILIES: &str = "
     start(id) AS (SELECT unnest($2)
         UNION SELECT unnest(ARRAY(SELECT atttypid FROM pg_attribute WHERE attrelid = id AND attnum > 0)) FROM up)";
 
-/// Describes the relations `$1`, the columns of the row types `$2`, what could hide those relations in the schemas `$3`,
+/// Describes the relations `$1`, the row types `$2` and all composite types, what could hide those relations in the schemas `$3`,
 /// and the roles that the users `$4` belong to. Every change to a row of the catalog gives it a new `xmin`, and `VACUUM`
 /// and `ANALYZE` don't. None of this waits for a lock on the user's tables.
 ///
@@ -46,7 +46,9 @@ const RELATIONS: &str = "
             SELECT oid, xmin, relname, relnamespace, relrowsecurity, relhassubclass FROM pg_class WHERE oid = id OFFSET 0) AS it),
         role(id) AS (SELECT oid FROM pg_roles WHERE rolname = ANY($4)
             UNION SELECT roleid FROM pg_auth_members JOIN role ON member = id),
-        temporary(id) AS (SELECT oid FROM pg_namespace WHERE nspname ~ '^pg_(toast_)?temp_')
+        temporary(id) AS (SELECT oid FROM pg_namespace WHERE nspname ~ '^pg_(toast_)?temp_'),
+        row_type AS (SELECT oid, xmin FROM pg_class WHERE oid = ANY($2)
+            UNION ALL SELECT oid, xmin FROM pg_class WHERE relkind = 'c' AND relnamespace NOT IN (TABLE temporary))
     SELECT fact FROM relation, LATERAL (
         SELECT concat_ws(' ', 'class', relation.oid, relation.xmin)
         UNION ALL SELECT concat_ws(' ', 'namesake', oid) FROM pg_class WHERE relname = relation.relname
@@ -60,8 +62,9 @@ const RELATIONS: &str = "
             WHERE inhparent = relation.oid AND relation.relhassubclass
         UNION ALL SELECT concat_ws(' ', 'unique', indexrelid, xmin) FROM pg_index WHERE indrelid = relation.oid AND indisunique
         OFFSET 0) AS facts (fact)
-    UNION ALL SELECT concat_ws(' ', 'field', attrelid, attnum, xmin) FROM pg_attribute WHERE attnum > 0
-        AND attrelid = ANY($2 || ARRAY(SELECT oid FROM pg_class WHERE relkind = 'c' AND relnamespace NOT IN (TABLE temporary)))
+    UNION ALL SELECT concat_ws(' ', 'row type', oid, xmin) FROM row_type
+    UNION ALL SELECT concat_ws(' ', 'field', attrelid, attnum, xmin) FROM pg_attribute
+        WHERE attrelid = ANY(ARRAY(SELECT oid FROM row_type)) AND attnum > 0
     UNION ALL SELECT concat_ws(' ', 'member', roleid, member, xmin) FROM pg_auth_members
         WHERE member IN (TABLE role) OR EXISTS (SELECT FROM relation WHERE relrowsecurity)
     UNION ALL SELECT concat_ws(' ', 'exempt', oid) FROM pg_roles

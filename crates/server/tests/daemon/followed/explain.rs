@@ -32,3 +32,19 @@ async fn explain_fails_for_rejected_queries_and_covers_the_others() {
         assert!(twice.contains(r#"several columns named "a\u{1b}\nb""#), "{twice}");
     }
 }
+
+#[tokio::test]
+#[ignore = "needs postgres"]
+async fn explain_says_which_queries_without_follow_it_has_checked() {
+    let server = PostgresServer::start();
+    let groups = [("reached", server.url()), ("unreached", server.url().replace("dbname=postgres", "dbname=absent"))];
+    let groups = groups.map(|(name, url)| {
+        format!("[groups.{name}.origin]\nkind = 'postgres'\nurl = '{url}'\nselect = 'SELECT $1::text'\n")
+    });
+    let (_dir, path) = write_config(&groups.concat());
+    let output = run_larder(&["explain", "--config", &path]).await;
+    let printed = str::from_utf8(&output.stdout).unwrap();
+    let (reached, unreached) = printed.split_once("[unreached]").unwrap_or_else(|| panic!("{output:?}"));
+    assert!(output.status.success() && reached.contains("accepts") && unreached.contains("not checked"), "{output:?}");
+    assert_eq!(run_larder(&["explain", "--config", &path, "--sql"]).await.status.code(), Some(1));
+}

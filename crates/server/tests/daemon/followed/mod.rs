@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use http::Method;
 use larder_testkit::{
-    daemon::{Daemon, config_with_data, run_larder, write_config},
+    daemon::{Daemon, FREE_PORTS, config_with_data, run_larder, write_config},
     http::client::{get_key, put_key, request},
     poll::poll_until,
     servers::postgres::{Admin, PostgresServer},
@@ -153,7 +153,7 @@ async fn memory_of_a_listener_does_not_depend_on_the_size_of_a_row() {
     admin.run("ALTER TABLE files REPLICA IDENTITY FULL");
     let group = group(&server.url(), "", "SELECT v FROM t JOIN files USING (id) WHERE name = $1");
     set_up(&admin, &group).await;
-    let node = Daemon::start(&group).await;
+    let node = Daemon::start(&format!("{FREE_PORTS}{group}")).await;
     poll_until(PATIENCE, "sync", async || sync(&node).await == 204).await;
     let before = node.peak_resident_bytes();
     // The query does not use the first value. It compares the second, which the last write makes a lookup find.
@@ -175,7 +175,7 @@ async fn refused_updates_and_hidden_rows_are_problems_until_they_are_cured() {
     admin.run("CREATE ROLE reader LOGIN REPLICATION; GRANT SELECT ON t TO reader");
     let group = group(&server.url().replace("user=larder", "user=reader"), "", SELECT);
     set_up(&admin, &group).await;
-    let node = Daemon::start(&group).await;
+    let node = Daemon::start(&format!("{FREE_PORTS}{group}")).await;
     admin.run(
         "ALTER TABLE t REPLICA IDENTITY FULL, ENABLE ROW LEVEL SECURITY; CREATE PUBLICATION other FOR TABLE t (id)",
     );

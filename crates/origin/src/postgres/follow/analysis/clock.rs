@@ -20,7 +20,8 @@ const CLOCK_TYPES: &str = "
         ARRAY(SELECT oid FROM pg_proc WHERE pronamespace = 'pg_catalog'::regnamespace
             AND proname IN ('json_populate_record', 'json_populate_recordset', 'jsonb_populate_record', 'jsonb_populate_recordset'))";
 
-pub(super) async fn check(client: &Client, tree: &QueryTree, select: &str) -> Result<(), FollowError> {
+/// `source` is the text from which the tree is parsed anew on each connection. A tree from the catalog has none.
+pub(super) async fn check(client: &Client, tree: &QueryTree, source: Option<&str>) -> Result<(), FollowError> {
     let (clock_types, row_parsers) = read_clock_types(client, tree).await?;
     let has_clock_type = |types: &[u32]| types.iter().any(|oid| clock_types.contains(oid));
     for node in &tree.nodes {
@@ -31,11 +32,11 @@ pub(super) async fn check(client: &Client, tree: &QueryTree, select: &str) -> Re
             return Err(FollowError::refusal(cause, remedy));
         }
         // A constant without a location is from a view or a policy, and was fixed when that was created.
-        if let Some(location) = node.number("location")
+        if let Some((source, location)) = source.zip(node.number("location"))
             && has_clock_type(node.numbers("consttype"))
             && !node.numbers("constvalue").is_empty()
         {
-            check_literal(select.get(location as usize..).unwrap_or_default())?;
+            check_literal(source.get(location as usize..).unwrap_or_default())?;
         }
     }
     Ok(())

@@ -65,7 +65,8 @@ pub(in crate::postgres::follow) enum ReplicaIdentity {
 pub(super) struct Membership {
     /// The name as SQL needs it.
     publication: String,
-    needs_identity: bool,
+    /// Whether it publishes updates or deletes.
+    pub(super) needs_identity: bool,
     pub(super) is_via_root: bool,
     has_column_list: bool,
     /// The columns that the publication leaves out.
@@ -117,7 +118,7 @@ impl Membership {
 
     /// Returns why the server would refuse to update the table if it had this identity, and how that can be cured
     /// without resetting the identity.
-    pub(super) fn refusal_with(&self, identity: &ReplicaIdentity) -> Option<(String, &'static str)> {
+    pub(super) fn refusal_with(&self, identity: &ReplicaIdentity) -> Option<(String, String)> {
         if !self.needs_identity {
             return None;
         }
@@ -125,11 +126,14 @@ impl Membership {
         let key = match identity {
             ReplicaIdentity::None => {
                 let cure = "give it a primary key as its replica identity, or drop it from that publication";
-                return Some((format!("it is in the publication {name}, and has no replica identity"), cure));
+                return Some((
+                    format!("it is in the publication {name}, and has no replica identity"),
+                    cure.to_owned(),
+                ));
             }
             ReplicaIdentity::Full if self.has_column_list => {
                 let cause = format!("it has a full replica identity, and the publication {name} lists its columns");
-                return Some((cause, "remove that list"));
+                return Some((cause, "remove that list".to_owned()));
             }
             ReplicaIdentity::Full => None,
             ReplicaIdentity::Key(key) => Some(key),
@@ -137,11 +141,18 @@ impl Membership {
         let is_in_identity = |column: &&String| key.is_none_or(|key| key.contains(*column));
         if let Some(column) = self.omitted.iter().find(is_in_identity) {
             let cause = format!("the publication {name} lacks the column {} of its replica identity", Excerpt(column));
-            return Some((cause, "publish that column, or make a key without it the identity"));
+            let cure = if self.has_column_list {
+                "publish that column".to_owned()
+            } else {
+                format!(
+                    "make it a stored column and run ALTER PUBLICATION {name} SET (publish_generated_columns = stored)"
+                )
+            };
+            return Some((cause, cure));
         }
         let column = Excerpt(self.filtered.iter().flatten().find(|column| !is_in_identity(column))?);
         let cause =
             format!("the publication {name} filters by its column {column}, which is not in its replica identity");
-        Some((cause, "remove that WHERE"))
+        Some((cause, "remove that WHERE".to_owned()))
     }
 }

@@ -46,16 +46,35 @@ const OPAQUE_FUNCTION: &str = "
         | (plain|phrase|websearch_)?to_ts(query|vector) | ts_(headline|match_tq|match_tt))$')
     LIMIT 1";
 
-pub(super) async fn check(client: &Client, tree: &QueryTree, select: &str) -> Result<(), FollowError> {
-    check_nodes(tree)?;
-    check_functions(client, tree).await?;
-    clock::check(client, tree, select).await
-}
+/// Returns the trees of the default arguments of the functions `$1`.
+const DEFAULTS: &str = "SELECT coalesce(string_agg(proargdefaults::text, ' '), '') FROM pg_proc WHERE oid = ANY($1)";
 
-fn check_nodes(tree: &QueryTree) -> Result<(), FollowError> {
+pub(super) async fn check(client: &Client, tree: &QueryTree, select: &str) -> Result<(), FollowError> {
     if !tree.nodes.iter().any(|node| node.kind == "QUERY") {
         return Err(FollowError::refusal("has no tree that Larder can read", "use listen instead"));
     }
+    check_tree(client, tree, Some(select)).await?;
+    // Only the planner adds default arguments to a call, and those may have calls of their own.
+    let mut seen = tree.functions();
+    let mut pending = Vec::from_iter(seen.clone());
+    while !pending.is_empty() {
+        let row = client.query_typed_one(DEFAULTS, &[(&pending, Type::OID_ARRAY)]).await?;
+        let defaults = QueryTree::parse(row.try_get(0)?);
+        if !defaults.nodes.is_empty() {
+            check_tree(client, &defaults, None).await?;
+        }
+        pending = defaults.functions().into_iter().filter(|function| seen.insert(*function)).collect();
+    }
+    Ok(())
+}
+
+async fn check_tree(client: &Client, tree: &QueryTree, source: Option<&str>) -> Result<(), FollowError> {
+    check_nodes(tree)?;
+    check_functions(client, tree).await?;
+    clock::check(client, tree, source).await
+}
+
+fn check_nodes(tree: &QueryTree) -> Result<(), FollowError> {
     for node in &tree.nodes {
         let (cause, remedy) = match node.kind.as_str() {
             "QUERY" if node.number("commandType") != Some(SELECT_COMMAND) => ("writes", "use a plain SELECT"),

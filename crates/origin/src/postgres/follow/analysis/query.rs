@@ -19,8 +19,8 @@ pub(in crate::postgres::follow) struct AnalysedQuery {
     /// In the order of their tables' OIDs.
     pub(in crate::postgres::follow) rules: Vec<Rule>,
     pub(in crate::postgres::follow) needs: Needs,
-    /// The names of the tables that the set-up publishes. A partitioned table stands for its partitions.
-    pub(in crate::postgres::follow) to_publish: BTreeSet<String>,
+    /// The names of the partitioned tables that the set-up publishes as a whole.
+    pub(in crate::postgres::follow) roots: BTreeSet<String>,
     /// The tables that row security applies to in this query, each with whether it hides all their rows.
     pub(in crate::postgres::follow) secured: BTreeMap<String, bool>,
     /// `None` if there is no publication.
@@ -42,14 +42,11 @@ impl AnalysedQuery {
         let needs = tables.iter().map(|(oid, table)| (*oid, TableNeeds::new(table, rules_of(&rules, *oid)))).collect();
 
         let is_via_root = publication.is_some_and(|options| options.is_via_root);
-        let roots = if is_via_root { BTreeMap::new() } else { relations.publishable_roots() };
-        let others = tables.values().filter(|table| !table.lineage.iter().any(|oid| roots.contains_key(oid)));
-        let others = others.map(|table| table.shape.name.as_str());
-        let to_publish = roots.values().copied().chain(others).map(str::to_owned).collect();
+        let roots = if is_via_root { BTreeSet::new() } else { relations.publishable_roots() };
 
         let secured = tree.secured_relations().into_iter();
         let secured = secured.filter_map(|(oid, hides_all)| Some((relations.name(oid)?.to_owned(), hides_all)));
-        Ok(Self { needs, to_publish, secured: secured.collect(), tables, rules, publication })
+        Ok(Self { needs, roots, secured: secured.collect(), tables, rules, publication })
     }
 
     pub(in crate::postgres::follow) fn rules_of(&self, table: u32) -> &[Rule] {
@@ -67,7 +64,7 @@ impl AnalysedQuery {
         } else if self.publication.is_none() {
             format!("the database has no publication larder: {SET_UP}")
         } else if self.publication.is_some_and(|options| !options.has_all_changes) {
-            "the publication larder must publish all kinds of changes: \
+            "the publication larder must publish all kinds of changes: once each of its tables has a key, \
              run ALTER PUBLICATION larder SET (publish = 'insert, update, delete, truncate')"
                 .to_owned()
         } else if let Some(table) = find_table(|table| table.own_memberships().any(|it| it.is_via_root)) {

@@ -122,10 +122,10 @@ impl Relations {
 
     /// Returns the partitioned tables that the query names, and whose later partitions can be published without harm,
     /// because they inherit a primary key.
-    pub(super) fn publishable_roots(&self) -> BTreeMap<u32, &str> {
-        let roots = self.by_oid.iter().filter(|(_, it)| it.kind == "p" && it.selected.is_some());
-        let roots = roots.filter(|(_, it)| it.has_safe_identity && it.primary_key().is_some());
-        roots.map(|(oid, relation)| (*oid, relation.name.as_str())).collect()
+    pub(super) fn publishable_roots(&self) -> BTreeSet<String> {
+        let roots = self.by_oid.values().filter(|it| it.kind == "p" && it.selected.is_some());
+        let roots = roots.filter(|it| it.has_safe_identity && it.primary_key().is_some());
+        roots.map(|relation| relation.name.clone()).collect()
     }
 
     /// Returns the tables that the plan may scan.
@@ -163,13 +163,13 @@ impl Relations {
         let direct = relation.shows_all_rows().then(|| relation.access(format!("ONLY {} WHERE", relation.name)));
         Table {
             shape,
+            generated: relation.columns_that(|column| column.is_generated),
             indexed: relation.columns_that(|column| column.is_indexed),
             doubtful_nulls: relation.columns_that(|column| column.has_doubtful_nulls),
             identity: relation.identity(),
             primary_key: relation.primary_key(),
             has_safe_identity: relation.has_safe_identity,
             memberships,
-            lineage: relation.lineage.clone(),
             accesses: direct.into_iter().chain(through_parents).collect(),
             hides_rows: lineage.iter().any(|relation| relation.hides_rows),
         }

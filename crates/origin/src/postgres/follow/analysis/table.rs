@@ -12,10 +12,13 @@ use crate::postgres::follow::rules::TableShape;
 
 /// What the owner of a table should know before they give it a full identity.
 pub(in crate::postgres::follow) const FULL_IDENTITY_RISKS: &str = "A full identity writes each old row to the WAL, and \
-    makes the table's updates fail once a publication lists its columns or, since PostgreSQL 18, lacks a generated column";
+    makes the table's updates fail once any publication lists its columns. Since PostgreSQL 18, so does a generated \
+    column that is virtual, or that any publication leaves out, also Larder's own after an upgrade";
 
 pub(in crate::postgres::follow) struct Table {
     pub(in crate::postgres::follow) shape: TableShape,
+    /// The server may leave these columns out of the stream.
+    pub(in crate::postgres::follow) generated: BTreeSet<String>,
     /// The columns with which an index begins.
     pub(in crate::postgres::follow) indexed: BTreeSet<String>,
     /// The columns for which the server may send NULL in place of their default.
@@ -26,8 +29,6 @@ pub(in crate::postgres::follow) struct Table {
     /// Whether publishing the table leaves its updates working.
     pub(super) has_safe_identity: bool,
     pub(super) memberships: Vec<Membership>,
-    /// The table and all tables above it.
-    pub(super) lineage: Vec<u32>,
     /// The ways in which Larder's role can read all rows of the table, the most direct first.
     pub(super) accesses: Vec<TableAccess>,
     /// Whether row security hides rows of the table from Larder's role.
@@ -56,7 +57,7 @@ impl Table {
 
     /// Fails if publishing the table would make its updates fail.
     pub(super) fn check_identity(&self) -> Result<(), FollowError> {
-        if self.has_safe_identity || self.is_published() {
+        if self.has_safe_identity || self.own_memberships().any(|membership| membership.needs_identity) {
             return Ok(());
         }
         let name = Excerpt(&self.shape.name);
@@ -66,7 +67,8 @@ impl Table {
             "make a primary key without generated columns its replica identity".to_owned()
         } else {
             format!(
-                "give it a primary key that is not deferrable and has no generated column, or else run \
+                "give it a primary key that is not deferrable and has no generated column, or make a unique index its \
+                 identity with REPLICA IDENTITY USING INDEX, or else run \
                  ALTER TABLE {name} REPLICA IDENTITY FULL. {FULL_IDENTITY_RISKS}"
             )
         };
@@ -76,7 +78,8 @@ impl Table {
     /// Returns why the server refuses to update the table, and the cure.
     pub(super) fn refusal_of_updates(&self) -> Option<String> {
         let (cause, cure) = self.memberships.iter().find_map(|membership| membership.refusal_with(&self.identity))?;
-        let cure = if self.works_with_default_identity() { self.reset_statement() } else { cure.to_owned() };
+        let cure =
+            if self.works_with_default_identity() { format!("{cure}, or {}", self.reset_statement()) } else { cure };
         Some(format!("PostgreSQL refuses to update {}, because {cause}: {cure}", Excerpt(&self.shape.name)))
     }
 

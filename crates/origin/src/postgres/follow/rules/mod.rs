@@ -16,6 +16,7 @@ mod tests;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet, VecDeque, btree_map::Entry};
 
+use larder_core::KEY_LEN_MAX;
 use serde_json::Value as Json;
 use tokio_postgres::types::Type;
 
@@ -277,7 +278,7 @@ impl Derivation<'_> {
                 }
             };
             for (part, name) in bound {
-                parts.entry(*part).or_insert_with(|| format!(", {}::text", column(step, name)));
+                parts.entry(*part).or_insert_with(|| format!(", {}", as_part(&column(step, name))));
             }
             steps.push((table.oid, link.partner_column.clone()));
         }
@@ -287,4 +288,9 @@ impl Derivation<'_> {
             format!("SELECT DISTINCT {searched}::text{found} FROM {tables} WHERE {searched} = ANY($1::{sql_type}[])");
         Lookup { column: first.column.clone(), sql, parts: parts.into_keys().collect(), steps }
     }
+}
+
+/// Leaves out a value that is too long for a key, because the listener would have to hold it.
+fn as_part(column: &str) -> String {
+    format!("CASE WHEN length({column}::text) <= {KEY_LEN_MAX} THEN {column}::text END")
 }

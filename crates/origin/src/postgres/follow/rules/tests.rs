@@ -174,8 +174,11 @@ fn lookup_continues_with_the_rule_of_its_partner() {
     let inner = join("Inner", "(b.ref = c.id)", scan("b", "(b.code = $2)"), scan("c", "(c.ref = $1)"));
     let rules = rules(&join("Inner", LINKED, scan("a", ""), inner)).unwrap();
     let lookup = rules[0].lookup.as_ref().unwrap();
-    let expected = r#"SELECT DISTINCT t0."id"::text, t1."ref"::text, t0."code"::text FROM ONLY b t0 JOIN ONLY c t1 ON t1."id" = t0."ref" WHERE t0."id" = ANY($1::bigint[])"#;
-    assert_eq!((lookup.sql.as_str(), &lookup.parts[..]), (expected, &[0, 1][..]));
+    let [first, second] = [r#"t1."ref""#, r#"t0."code""#].map(as_part);
+    let expected = format!(
+        r#"SELECT DISTINCT t0."id"::text, {first}, {second} FROM ONLY b t0 JOIN ONLY c t1 ON t1."id" = t0."ref" WHERE t0."id" = ANY($1::bigint[])"#
+    );
+    assert_eq!((&lookup.sql, &lookup.parts[..]), (&expected, &[0, 1][..]));
 }
 
 #[test]

@@ -150,7 +150,3 @@ async fn keep_pinging(client: &Client) -> Result<!, FollowError> {
 fn closed_error() -> FollowError {
     FollowError::Unavailable("the stream has just been closed".to_owned())
 }
-
-pub(super) fn moved_error() -> FollowError {
-    FollowError::Unavailable("the database has moved to another server, or has new settings".to_owned())
-}

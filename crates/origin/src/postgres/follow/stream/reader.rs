@@ -11,7 +11,7 @@ use tokio::time::{Instant, sleep_until, timeout};
 use tokio_postgres::types::Type;
 
 use super::{
-    Audience, READ_SETTINGS, closed_error, moved_error,
+    Audience, READ_SETTINGS, closed_error,
     old_rows::OldRows,
     pgoutput::{Decoder, Message},
     row::RowChange,
@@ -174,7 +174,7 @@ impl<'feed> StreamReader<'feed> {
         }
         let subscribers = &self.audience.subscribers;
         let has_moved = subscribers.iter().any(|subscriber| subscriber.analysis.server.id != self.control.server.id);
-        if has_moved { Err(moved_error()) } else { Ok(()) }
+        if has_moved { Err(FollowError::Moved) } else { Ok(()) }
     }
 
     /// Reports every commit from before this call, and tells the subscribers so.

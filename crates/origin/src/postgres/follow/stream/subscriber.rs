@@ -9,7 +9,7 @@ use larder_core::{LogLimit, changes::Changed, internal::FeedEvent};
 use tokio::{sync::mpsc, time::Instant};
 use tokio_postgres::Client;
 
-use super::{affected::Affected, moved_error};
+use super::affected::Affected;
 use crate::{
     postgres::follow::{
         FollowError,
@@ -111,7 +111,7 @@ impl Subscriber {
     pub(super) async fn analyse_again(&mut self) {
         let analysis = self.analyser.analyse(REANALYSIS_TIME_MAX).await;
         let analysis =
-            analysis.and_then(|it| if it.session == self.analysis.session { Ok(it) } else { Err(moved_error()) });
+            analysis.and_then(|it| if it.session == self.analysis.session { Ok(it) } else { Err(FollowError::Moved) });
         // This also discards the pending lookups, which refer to the former rules.
         self.affected.add_everything();
         self.has_sent_hazards = false;

@@ -19,6 +19,10 @@ async fn query_whose_result_can_change_by_itself_is_refused() {
         CREATE VIEW recent AS SELECT id FROM products WHERE now() > '2020-01-01';
         CREATE VIEW live AS SELECT id FROM products WHERE 'now'::text::date > '2020-01-01';
         CREATE MATERIALIZED VIEW frozen AS TABLE products; CREATE UNLOGGED TABLE scratch (id int); CREATE SEQUENCE counter;
+        CREATE FUNCTION days_since(day date, today date DEFAULT now(), weight float8 DEFAULT 1.0) RETURNS int
+            IMMUTABLE RETURN today - day;
+        CREATE FUNCTION since(day date, start date DEFAULT '2020-01-01', step float8 DEFAULT 1.0) RETURNS int
+            IMMUTABLE RETURN day - start;
         CREATE TYPE stamped AS (number int, at timestamptz); CREATE VIEW launched AS SELECT 'today'::date AS day",
     );
     for (select, cause) in [
@@ -39,6 +43,7 @@ async fn query_whose_result_can_change_by_itself_is_refused() {
         ("SELECT '08:00+01'::timetz AT TIME ZONE 'Europe/Oslo' FROM products", "calls timezone()"),
         ("SELECT 'now'::text::date FROM products", "reads the clock with 'now'"),
         ("SELECT id FROM live", "reads the clock with 'now'"),
+        ("SELECT days_since('2020-01-01') FROM products", "reads the clock with now()"),
         ("SELECT random() FROM products", "calls random()"),
         ("SELECT price(id) FROM products", "calls price()"),
         ("SELECT total(id) FROM products", "calls add()"),
@@ -53,7 +58,7 @@ async fn query_whose_result_can_change_by_itself_is_refused() {
         assert!(error.message().contains(cause), "{select}: {error}");
     }
     let harmless = "SELECT id || name, to_char(views, '9'), CURRENT_USER, jsonb_build_object('at', 'now'),
-        '2020-01-01'::date, NULL::date AS never, day, to_date(name, 'YYYY') FROM products, launched WHERE id = $1";
+        '2020-01-01'::date, NULL::date AS never, since(day), to_date(name, 'YYYY') FROM products, launched WHERE id = $1";
     assert_eq!(origin(&server.url(), harmless).check().await, Ok(true));
 }
 

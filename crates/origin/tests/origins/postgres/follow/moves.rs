@@ -39,18 +39,18 @@ async fn make_read_only(admin: &Admin) {
     wait_for_row(admin, "current_setting('default_transaction_read_only') setting WHERE setting = 'on'").await;
 }
 
-/// Returns the error with which a feed ends, after fewer confirmations than a lease has seconds.
-async fn end_within_a_lease(feed: &mut Feed) -> String {
+/// Returns the error with which a feed ends, unless it confirms as many times as a lease has seconds.
+async fn end_within_a_lease(feed: &mut Feed) -> Option<String> {
     for _ in 0..5 {
         loop {
             match feed.next().await {
                 Ok(FeedEvent::Current(_)) => break,
                 Ok(_) => {}
-                Err(error) => return error,
+                Err(error) => return Some(error),
             }
         }
     }
-    panic!("the feed goes on confirming");
+    None
 }
 
 #[tokio::test]
@@ -66,7 +66,7 @@ async fn stream_and_loads_leave_a_former_primary_that_stays_up() {
     assert_eq!(load_text(&other, 0, "1").await, r#"[{"name":"old"}]"#);
 
     address.point_at(&new);
-    assert!(end_within_a_lease(&mut feed).await.contains("has moved"));
+    assert!(end_within_a_lease(&mut feed).await.unwrap().contains("has moved"));
     drop(feed);
     poll_until(TIMEOUT, "the stream's end", async || count(&old.admin(), "pg_replication_slots") == 0).await;
     other.query_feed().unwrap().cache_only_from(Feed::of(&listener).await.unwrap().0.server);
@@ -81,9 +81,22 @@ async fn query_is_not_followed_once_only_its_loads_have_moved() {
     let origin = PostgresOrigin::new(config(&address.url(), NAME).listen_url(old.url())).unwrap();
     let mut feed = Feed::of(&origin).await.unwrap();
     address.point_at(&new);
-    assert!(end_within_a_lease(&mut feed).await.contains("has moved"));
+    assert!(end_within_a_lease(&mut feed).await.unwrap().contains("has moved"));
     let error = Feed::of(&origin).await.map(drop).unwrap_err();
     assert!(error.contains("check url and listen_url"), "{error}");
+}
+
+#[tokio::test]
+#[ignore = "needs postgres, an idle machine"]
+async fn feed_that_cannot_connect_anew_ends_unless_the_server_is_only_full() {
+    let (server, admin) = start_with_name("jam");
+    admin.run("CREATE ROLE reader LOGIN REPLICATION IN ROLE pg_read_all_data");
+    let mut feed = Feed::of(&origin(&url_of(&server, "reader"), NAME)).await.unwrap();
+    admin.run("ALTER ROLE reader CONNECTION LIMIT 0");
+    assert_eq!(end_within_a_lease(&mut feed).await, None);
+    admin.run("ALTER ROLE reader NOLOGIN");
+    let error = end_within_a_lease(&mut feed).await.unwrap();
+    assert!(error.contains("not permitted to log in"), "{error}");
 }
 
 #[tokio::test]

@@ -180,3 +180,16 @@ async fn renewals_commit_nothing_in_an_idle_database() {
     assert_eq!(next_id().await - before, CONFIRMATIONS);
     assert!(count(&admin, &format!("{HOLDERS} AND xact_start > now() - interval '200 ms'")) > 0);
 }
+
+#[tokio::test]
+#[ignore = "needs postgres, an idle machine"]
+async fn locked_partitions_hold_the_stream_up_no_longer_than_a_snapshot_lives() {
+    let (server, admin) = start_with("CREATE TABLE t (id int PRIMARY KEY, v int) PARTITION BY LIST (id)");
+    for id in 0..20 {
+        admin.run(&format!("CREATE TABLE t{id} PARTITION OF t FOR VALUES IN ({id}); INSERT INTO t VALUES ({id}, 0)"));
+    }
+    let mut feed = Feed::after_set_up(&admin, &origin(&server.url(), "SELECT id FROM t WHERE v = $1")).await;
+    admin.run("UPDATE t SET v = 1");
+    admin.run("BEGIN; LOCK t");
+    assert_eq!(timeout(Duration::from_secs(5), feed.sync()).await.unwrap().unwrap(), "all");
+}

@@ -109,6 +109,55 @@ async fn later_partition_needs_no_second_run_if_it_inherits_a_key() {
     }
 }
 
+/// Holding one partition while it waits for another, the set-up could deadlock with the application.
+#[tokio::test]
+#[ignore = "needs postgres"]
+async fn set_up_keeps_writers_out_of_only_one_partition_at_a_time() {
+    let (server, admin) = start_with(
+        "CREATE TABLE t (id int PRIMARY KEY, v int) PARTITION BY LIST (id);
+        CREATE TABLE t1 PARTITION OF t FOR VALUES IN (1); CREATE TABLE t2 PARTITION OF t FOR VALUES IN (2)",
+    );
+    let writer = server.admin();
+    writer.run("BEGIN; INSERT INTO t2 VALUES (2)");
+    let write_meanwhile = async {
+        wait_for_row(&admin, "pg_locks WHERE NOT granted").await;
+        writer.run("LOCK ONLY t, t1 IN ROW EXCLUSIVE MODE NOWAIT; COMMIT");
+    };
+    assert_eq!(tokio::join!(set_up_as(&server, "larder", SELECT), write_meanwhile).0, None);
+    admin.run("ALTER PUBLICATION larder DROP TABLE t");
+    assert_eq!(count(&admin, "pg_publication_tables"), 0);
+}
+
+#[tokio::test]
+#[ignore = "needs postgres"]
+async fn table_without_a_key_is_refused_although_its_inserts_are_published() {
+    let (server, _admin) =
+        start_with("CREATE TABLE t (id int, v int); CREATE PUBLICATION larder FOR TABLE t WITH (publish = 'insert')");
+    let error = origin(&server.url(), SELECT).check().await.unwrap_err();
+    assert!(error.message().contains("primary key"), "{error}");
+}
+
+#[tokio::test]
+#[ignore = "needs postgres"]
+async fn set_up_lets_a_publication_from_an_older_server_have_generated_columns() {
+    let (server, admin) = start_with(
+        "CREATE TABLE t (id int, v int); ALTER TABLE t REPLICA IDENTITY FULL; CREATE PUBLICATION larder FOR TABLE t",
+    );
+    set_up(&admin, &origin(&server.url(), SELECT)).await;
+    admin.run("ALTER TABLE t ADD w int GENERATED ALWAYS AS (v) STORED");
+    assert_eq!(psql(&server.url(), "UPDATE t SET v = 1").as_deref(), Some("UPDATE 0"));
+    let told = explanation(&server.url(), "SELECT w FROM t WHERE id = $1").await;
+    assert!(told.contains("Every update may count, because the query uses a generated column."), "{told}");
+}
+
+#[tokio::test]
+#[ignore = "needs postgres"]
+async fn role_that_may_not_read_a_table_is_told_what_to_grant() {
+    let (server, _admin) = start_with("CREATE TABLE t (id int PRIMARY KEY, v int); CREATE ROLE reader LOGIN");
+    let error = origin(&url_of(&server, "reader"), SELECT).explain().await.unwrap_err().to_string();
+    assert!(error.contains("table t") && error.contains("GRANT SELECT"), "{error}");
+}
+
 #[tokio::test]
 #[ignore = "needs postgres"]
 async fn publication_with_other_options_works_or_the_message_names_the_option() {
@@ -195,7 +244,7 @@ async fn hazard_is_reported_exactly_while_the_server_refuses_updates() {
         ("DROP PUBLICATION other; ALTER TABLE t ADD PRIMARY KEY (id), REPLICA IDENTITY FULL", None),
         (
             "CREATE PUBLICATION other FOR ALL TABLES; ALTER TABLE t ADD w int GENERATED ALWAYS AS (v) STORED",
-            has_version(&admin, 18).then_some(reset),
+            has_version(&admin, 18).then_some("ALTER PUBLICATION other SET (publish_generated_columns = stored)"),
         ),
     ] {
         admin.run(migration);
@@ -215,7 +264,7 @@ async fn hazard_is_reported_while_no_policy_shows_the_role_a_row() {
     let (server, admin) = start_with(
         "CREATE TABLE t (id int PRIMARY KEY, v int); CREATE VIEW owned AS TABLE t; ALTER TABLE t ENABLE ROW LEVEL SECURITY;
         CREATE ROLE app; CREATE POLICY of_app ON t TO app USING (true);
-        CREATE ROLE reader LOGIN REPLICATION; GRANT SELECT ON t, owned TO reader",
+        CREATE ROLE reader LOGIN REPLICATION; GRANT SELECT ON t, owned TO reader; CREATE PUBLICATION larder FOR TABLE t",
     );
     let url = url_of(&server, "reader");
     assert!(!explanation(&url, "SELECT v FROM owned WHERE id = $1").await.contains("Row security applies"));

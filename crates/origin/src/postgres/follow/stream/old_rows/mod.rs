@@ -17,7 +17,7 @@ use std::{
 };
 
 use larder_core::LogLimit;
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, timeout, timeout_at};
 
 use self::{
     recent::RecentRows,
@@ -139,26 +139,27 @@ impl<'feed> OldRows<'feed> {
 
     /// Adds the old values to the stream's next changes, as far as they can be found.
     pub(super) async fn complete(&mut self, changes: &mut [RowChange], needs: &Needs) {
-        if self.held.as_ref().is_some_and(|held| held.taken_at.elapsed() > SNAPSHOT_AGE_MAX) {
-            warn_of(&FollowError::Unavailable(format!("the stream lags by more than {SNAPSHOT_AGE_MAX:?}")));
-            self.release_all();
-        }
-        let source_of = |table| needs.get(&table)?.old_rows.as_ref();
         let mut found = FoundRows::new();
-        for table in BTreeSet::from_iter(changes.iter().map(|change| change.table)) {
-            let Some(source) = source_of(table) else { continue };
-            match in_time(self.read(table, source, changes)).await {
-                Ok(rows) => {
-                    found.extend(rows.into_iter().filter_map(|row| Some(((table, row.key(&source.key)?), row))))
-                }
-                Err(error) => warn_of(&error),
+        if let Some(expires_at) = self.held.as_ref().map(|held| held.taken_at + SNAPSHOT_AGE_MAX) {
+            let is_expired = Instant::now() >= expires_at;
+            if is_expired || timeout_at(expires_at, self.read_all(changes, needs, &mut found)).await.is_err() {
+                warn_of(&FollowError::Unavailable(format!("the stream lags by more than {SNAPSHOT_AGE_MAX:?}")));
+                self.release_all();
             }
         }
         for change in changes {
-            if let Some(source) = source_of(change.table) {
+            if let Some(source) = source_of(needs, change.table) {
                 self.apply(change, source, &mut found);
                 self.limit_memory();
             }
+        }
+    }
+
+    async fn read_all(&self, changes: &[RowChange], needs: &Needs, found: &mut FoundRows) {
+        for table in BTreeSet::from_iter(changes.iter().map(|change| change.table)) {
+            let Some(source) = source_of(needs, table) else { continue };
+            let rows = self.read(table, source, changes).await.inspect_err(warn_of).unwrap_or_default();
+            found.extend(rows.into_iter().filter_map(|row| Some(((table, row.key(&source.key)?), row))));
         }
     }
 
@@ -234,6 +235,10 @@ impl<'feed> OldRows<'feed> {
         self.successor = None;
         self.spare = None;
     }
+}
+
+fn source_of(needs: &Needs, table: u32) -> Option<&OldRowSource> {
+    needs.get(&table)?.old_rows.as_ref()
 }
 
 async fn in_time<T>(work: impl Future<Output = Result<T, FollowError>>) -> Result<T, FollowError> {

@@ -12,7 +12,7 @@ use crate::postgres::{
         analysis::OldRowSource,
         server::{DirectConnection, server_id},
         stream::{
-            READ_SETTINGS, moved_error,
+            READ_SETTINGS,
             row::{Cell, Row, TEXT_LEN_MAX, TEXT_SETTINGS},
             visibility::Snapshot,
         },
@@ -48,7 +48,7 @@ impl SnapshotSession {
     pub(super) async fn open(control: &DirectConnection, tls: PostgresTls) -> Result<Self, FollowError> {
         let (connection, _notifications) = FeedConnection::open(&control.address, tls).await?;
         if server_id(&connection.client).await? != control.server.id {
-            return Err(moved_error());
+            return Err(FollowError::Moved);
         }
         let texts = String::from_iter(TEXT_SETTINGS.map(|(name, value)| format!("SET {name} = '{value}'; ")));
         // The second timeout covers a node that is paused while the server sends it rows.
