@@ -48,11 +48,17 @@ pub(crate) struct ShopOptions {
 pub(crate) struct ShopRow {
     kind: Kind,
     glue_lines: usize,
-    database_reads: i64,
+    reads: Reads,
     staleness: Staleness,
     commits_per_second: f64,
     to_uncached: f64,
     larder_cores: f64,
+}
+
+#[derive(Serialize)]
+struct Reads {
+    database_reads: i64,
+    old_row_reads: i64,
 }
 
 #[derive(Serialize)]
@@ -65,10 +71,11 @@ struct Staleness {
 
 impl ShopRow {
     pub(crate) fn line(&self) -> String {
-        let Self { kind, glue_lines, database_reads, staleness, commits_per_second, to_uncached, larder_cores } = self;
+        let Self { kind, glue_lines, reads, staleness, commits_per_second, to_uncached, larder_cores } = self;
+        let Reads { database_reads, old_row_reads } = reads;
         let Staleness { reads_at_once, reads_after_sync, delay_p50_ms, delay_p99_ms } = staleness;
         format!(
-            "{kind:?}: {glue_lines} lines of glue, {database_reads} database reads; \
+            "{kind:?}: {glue_lines} lines of glue, {database_reads} database reads and {old_row_reads} of old rows; \
              {reads_at_once} stale reads at once, {reads_after_sync} after sync; \
              ms until visible p50 {delay_p50_ms:.1} p99 {delay_p99_ms:.1}; \
              {commits_per_second:.0} commits/s, {to_uncached:.2} × uncached; {larder_cores:.2} cores"
@@ -105,11 +112,11 @@ async fn measure(larder: &Path) -> Vec<ShopRow> {
         rounds.push(rates);
     }
     let mut rows = Vec::new();
-    for (place, (shop, (database_reads, staleness))) in shops.iter().zip(reads).enumerate() {
+    for (place, (shop, (reads, staleness))) in shops.iter().zip(reads).enumerate() {
         rows.push(ShopRow {
             kind: shop.kind,
             glue_lines: shop.kind.glue_lines(),
-            database_reads,
+            reads,
             staleness,
             commits_per_second: quantile(rounds.iter().map(|rates| rates[place]), 50),
             to_uncached: quantile(rounds.iter().map(|rates| rates[place] / rates[0]), 50),
@@ -133,9 +140,10 @@ fn skewed(rng: &mut Rng, len: i32) -> i32 {
 }
 
 /// Replays the same reads and writes in order, and returns how often the database has been read for them.
-async fn replay(shop: &Shop) -> i64 {
+async fn replay(shop: &Shop) -> Reads {
     let (mut client, mut rng) = (shop.client().await, Rng::with_seed(1));
-    let before = client.database_reads().await;
+    let database_reads = client.database_reads().await;
+    let old_row_reads = client.old_row_reads().await;
     for read in 0..READS.get() {
         if read % READS_PER_WRITE == 0 {
             let (product, category) = (skewed(&mut rng, PRODUCTS), rng.i32(1..=CATEGORIES));
@@ -150,7 +158,10 @@ async fn replay(shop: &Shop) -> i64 {
             client.get("list", &[skewed(&mut rng, CATEGORIES), skewed(&mut rng, PAGES) - 1]).await;
         }
     }
-    client.database_reads().await - before
+    Reads {
+        database_reads: client.database_reads().await - database_reads,
+        old_row_reads: client.old_row_reads().await - old_row_reads,
+    }
 }
 
 /// Changes a price again and again while another client reads its page.

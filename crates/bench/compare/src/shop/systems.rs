@@ -244,7 +244,16 @@ impl Client {
 
     /// Counts the queries of the shop's tables, which include both listeners' lookups but not those inside triggers.
     pub(crate) async fn database_reads(&self) -> i64 {
-        let sql = "SELECT coalesce(sum(calls), 0)::bigint FROM pg_stat_statements WHERE query ~ '^(WITH|SELECT).* FROM (ONLY public.)?products'";
-        self.database.client.query_one(sql, &[]).await.unwrap().get(0)
+        self.count_statements("^(WITH|SELECT (?!CASE WHEN num_nulls)).* FROM (ONLY public.)?products").await
+    }
+
+    /// Counts the statements with which both listeners read old rows.
+    pub(crate) async fn old_row_reads(&self) -> i64 {
+        self.count_statements("^SELECT CASE WHEN num_nulls").await
+    }
+
+    async fn count_statements(&self, pattern: &str) -> i64 {
+        let sql = "SELECT coalesce(sum(calls), 0)::bigint FROM pg_stat_statements WHERE query ~ $1";
+        self.database.client.query_one(sql, &[&pattern]).await.unwrap().get(0)
     }
 }
