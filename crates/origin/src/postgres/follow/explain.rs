@@ -64,7 +64,7 @@ impl Explanation {
             tables.extend(&explanation.tables);
             roots.extend(&explanation.roots);
         }
-        setup_sql(tables.into_iter().chain(roots))
+        setup_sql(&tables, &roots)
     }
 }
 

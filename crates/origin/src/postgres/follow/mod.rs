@@ -29,14 +29,13 @@ use larder_core::{
     Excerpt, LoadError,
     internal::{QueryFeed, QuerySubscription},
 };
-use tokio::time::{Instant, sleep_until};
 use tokio_postgres::error::SqlState;
 
 pub use self::explain::Explanation;
 use self::{
     analysis::{ANALYSIS_TIME_MAX, Analyser},
     loads::LoadGuard,
-    probe::UrlProbe,
+    probe::MoveWatch,
     stream::DatabaseFeed,
 };
 use super::{
@@ -88,15 +87,8 @@ pub(super) struct QueryFollower {
     analyser: Arc<Analyser>,
     feed: Arc<DatabaseFeed>,
     database: String,
-    probes: Arc<Probes>,
+    moves: Arc<MoveWatch>,
     loads: LoadGuard,
-}
-
-/// Watches where `url` and `listen_url` lead. If they are the same, so are their probes.
-struct Probes {
-    analyser: Arc<Analyser>,
-    of_loads: Arc<UrlProbe>,
-    of_stream: Arc<UrlProbe>,
 }
 
 impl QueryFollower {
@@ -111,8 +103,8 @@ impl QueryFollower {
         let servers = PostgresServers::new(target, tls);
         let analyser = Analyser::new(servers, pool.clone(), config.sql.select.clone(), feed.analysis_turns.clone());
         let analyser = Arc::new(analyser);
-        let probes = Arc::new(Probes { analyser: analyser.clone(), of_loads, of_stream });
-        Ok(Self { analyser, feed, database, probes, loads: LoadGuard::new(pool.clone()) })
+        let moves = Arc::new(MoveWatch { analyser: analyser.clone(), of_loads, of_stream });
+        Ok(Self { analyser, feed, database, moves, loads: LoadGuard::new(pool.clone()) })
     }
 
     /// Fails if the query is known to be one that can't be followed.
@@ -153,12 +145,12 @@ impl QueryFeed for QueryFollower {
         Box::pin(async {
             let analysis = self.analyser.analyse(ANALYSIS_TIME_MAX).await?;
             let (session, server) = (analysis.session, analysis.server.id);
-            self.probes.check(server).await?;
+            self.moves.check(server).await?;
             let mut events = self.feed.subscribe(self.analyser.clone(), analysis)?;
             // The first event shows that the stream serves this query. It covers only commits that are visible already.
             events.recv().await.ok_or("the feed has ended")??;
             let events = futures_util::stream::poll_fn(move |context| events.poll_recv(context));
-            let change = self.probes.clone().wait_for_move(server, session).map(Err);
+            let change = self.moves.clone().wait_for_move(server, session).map(Err);
             let events = futures_util::stream::select(events, change.into_stream()).err_into().boxed();
             Ok(QuerySubscription { events, server: session, hasten: self.feed.hasten.clone() })
         })
@@ -170,36 +162,5 @@ impl QueryFeed for QueryFollower {
 
     fn begin_load(&self, generation: u64) {
         self.loads.enter_generation(generation);
-    }
-}
-
-impl Probes {
-    /// Fails unless both URLs lead to `server`. Returns when to check again.
-    async fn check(&self, server: u64) -> Result<Instant, FollowError> {
-        let Analyser { servers, pool, .. } = &*self.analyser;
-        let began = Instant::now();
-        // Otherwise the next analysis would find the former server through the pool's connections.
-        let retire = |error: &FollowError| {
-            if matches!(error, FollowError::Moved) {
-                pool.retire_connections_from_before(began);
-            }
-        };
-        let next_at = self.of_loads.check(pool.servers(), server).await.inspect_err(retire)?;
-        Ok(next_at.min(self.of_stream.check(servers, server).await?))
-    }
-
-    async fn wait_for_move(self: Arc<Self>, server: u64, session: u64) -> FollowError {
-        let other_server = async {
-            loop {
-                match self.check(server).await {
-                    Ok(next_at) => sleep_until(next_at).await,
-                    Err(error) => break error,
-                }
-            }
-        };
-        tokio::select! {
-            error = other_server => error,
-            () = self.analyser.wait_for_other_session(session) => FollowError::Moved,
-        }
     }
 }

@@ -1,19 +1,20 @@
-//! [`UrlProbe`]: notices that a URL has come to lead to another server, as after a switchover.
+//! [`MoveWatch`]: notices that a URL has come to lead to another server, as after a switchover.
 //!
 //! An open connection stays where it is, and the former primary may go on answering it. Only a new connection shows
 //! where the application's writes go.
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
 use futures_util::FutureExt;
 use tokio::{
     sync::Mutex,
-    time::{Instant, sleep},
+    time::{Instant, sleep, sleep_until},
 };
 use tokio_postgres::{Config, Error, error::SqlState};
 
 use super::{
     FollowError,
+    analysis::Analyser,
     server::{IS_READ_ONLY, SERVER_ID, read_only_error},
 };
 use crate::postgres::{
@@ -26,11 +27,18 @@ use crate::postgres::{
 /// A move is noticed, and the nodes have heard of it, within the 5 s of a lease.
 const PROBE_INTERVAL: Duration = Duration::from_secs(3);
 
-/// How long a probe tries to connect. A URL that leads nowhere for longer may lead to a primary that only this node can't
-/// reach. A new subscription also picks up a rotated password.
+/// How long a probe repeats a failed attempt to connect, which itself may take 5 s. A URL that leads nowhere for longer may
+/// lead to a primary that only this node can't reach. A new subscription also picks up a rotated password.
 const PATIENCE: Duration = Duration::from_millis(1_500);
 
 const RETRY_PAUSE: Duration = Duration::from_millis(250);
+
+/// Watches where a query's `url` and `listen_url` lead. If they are the same, so are their probes.
+pub(super) struct MoveWatch {
+    pub(super) analyser: Arc<Analyser>,
+    pub(super) of_loads: Arc<UrlProbe>,
+    pub(super) of_stream: Arc<UrlProbe>,
+}
 
 /// All queries with one URL share a probe, and so one connection in each interval.
 #[derive(Default)]
@@ -49,9 +57,54 @@ enum Destination {
     Full,
 }
 
+impl MoveWatch {
+    /// Fails if the stream or the loads would not be on `server`.
+    pub(super) async fn check(&self, server: u64) -> Result<(), FollowError> {
+        tokio::try_join!(self.check_loads(server), self.check_stream(server)).map(drop)
+    }
+
+    /// Returns once that check fails, or the loads have another [session](super::server::session_id).
+    pub(super) async fn wait_for_move(self: Arc<Self>, server: u64, session: u64) -> FollowError {
+        tokio::select! {
+            biased;
+            Err(error) = keep_checking(|| self.check_loads(server)) => error,
+            Err(error) = keep_checking(|| self.check_stream(server)) => error,
+            () = self.analyser.wait_for_other_session(session) => FollowError::Moved,
+        }
+    }
+
+    async fn check_stream(&self, server: u64) -> Result<Instant, FollowError> {
+        self.of_stream.check(&self.analyser.servers, server).await
+    }
+
+    async fn check_loads(&self, server: u64) -> Result<Instant, FollowError> {
+        let pool = &self.analyser.pool;
+        let began = Instant::now();
+        match self.of_loads.check(pool.servers(), server).await {
+            Err(FollowError::Moved) => {
+                // Otherwise the next analysis would find the former server through the pool's connections.
+                pool.retire_connections_from_before(began);
+                Err(FollowError::Moved)
+            }
+            // A busy pooler turns the probe away or keeps it waiting. The stream's probe sees the server itself.
+            Err(_) => Ok(Instant::now() + PROBE_INTERVAL),
+            Ok(next_at) => Ok(next_at),
+        }
+    }
+}
+
+async fn keep_checking<Check>(check: impl Fn() -> Check) -> Result<!, FollowError>
+where
+    Check: Future<Output = Result<Instant, FollowError>>,
+{
+    loop {
+        sleep_until(check().await?).await;
+    }
+}
+
 impl UrlProbe {
     /// Fails if the URL does not lead to `server`, or if that is read-only. Returns when to check again.
-    pub(super) async fn check(&self, servers: &PostgresServers, server: u64) -> Result<Instant, FollowError> {
+    async fn check(&self, servers: &PostgresServers, server: u64) -> Result<Instant, FollowError> {
         let asked_at = Instant::now();
         let mut last = self.0.lock().await;
         // An earlier visit that has found another server may be older than what the caller knows.

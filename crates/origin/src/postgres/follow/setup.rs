@@ -4,13 +4,16 @@
 //! nothing half done. Each table then has a transaction of its own, because one that held several locks could deadlock
 //! with the application. That is why a partitioned table is published last, and then replaces its partitions.
 
+use std::collections::BTreeSet;
+
 use larder_core::internal::disrupts_line;
 
 use super::analysis::{HAS_SAFE_IDENTITY, MEMBERSHIPS};
 
-/// `tables` has the names as SQL needs them, with partitions before their partitioned table.
-pub(super) fn setup_sql<'all>(tables: impl Iterator<Item = &'all String>) -> String {
-    let names = Vec::from_iter(tables.map(|table| to_literal(table)));
+/// Takes the names as SQL needs them. `roots` are the partitioned tables that stand for some of the `tables`.
+pub(super) fn setup_sql(tables: &BTreeSet<&String>, roots: &BTreeSet<&String>) -> String {
+    let wholes = Vec::from_iter(roots.iter().map(|root| to_literal(root))).join(", ");
+    let names = Vec::from_iter(tables.iter().chain(roots).map(|table| to_literal(table)));
     let trials = String::from_iter(names.iter().map(|name| format!("  CALL pg_temp.larder_publish({name}, true);\n")));
     let calls = String::from_iter(names.iter().map(|name| format!("CALL pg_temp.larder_publish({name}, false);\n")));
     format!(
@@ -45,7 +48,6 @@ BEGIN
     unsafe regclass;
     family regclass[];
     listed regclass[];
-    unlisted regclass;
   BEGIN
     IF EXISTS (SELECT {MEMBERSHIPS}
       AND pubname = 'larder')
@@ -58,6 +60,9 @@ BEGIN
     END IF;
     SELECT relowner INTO owner FROM pg_class WHERE oid = followed;
     IF NOT pg_has_role(owner, 'USAGE') THEN
+      IF EXISTS (SELECT FROM pg_partition_ancestors(followed) WHERE relid <> followed AND relid = ANY(ARRAY[{wholes}]::regclass[])) THEN
+        RETURN;
+      END IF;
       RAISE 'only the owner of % can publish it: run this as % or as a member of that role', followed, owner;
     END IF;
     IF NOT is_trial THEN
@@ -76,9 +81,12 @@ BEGIN
     END IF;
     listed := ARRAY(SELECT prrelid FROM pg_publication_rel JOIN pg_publication ON pg_publication.oid = prpubid
       WHERE pubname = 'larder' AND prrelid IN (SELECT unnest(family)));
-    FOR unlisted IN SELECT relid FROM pg_partition_tree(followed) WHERE isleaf EXCEPT SELECT unnest(listed) LOOP
-      EXECUTE format('LOCK TABLE ONLY %s IN SHARE MODE NOWAIT', unlisted);
-    END LOOP;
+    -- A partition is not published yet if it is new, or has another owner.
+    IF EXISTS (SELECT relid FROM pg_partition_tree(followed) WHERE isleaf
+      EXCEPT SELECT relid FROM unnest(listed) AS part, pg_partition_tree(part))
+    THEN
+      EXECUTE format('LOCK TABLE %s IN SHARE MODE NOWAIT', followed);
+    END IF;
     EXECUTE format('ALTER PUBLICATION larder ADD TABLE ONLY %s', followed);
     IF cardinality(listed) > 0 THEN
       EXECUTE 'ALTER PUBLICATION larder DROP TABLE ONLY ' || array_to_string(listed, ', ONLY ');

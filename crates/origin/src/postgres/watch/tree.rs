@@ -76,6 +76,13 @@ impl QueryTree {
         self.ids_in(&["funcid", "opfuncid", "aggfnoid", "winfnoid"])
     }
 
+    /// Returns the function and the number of arguments of each call.
+    pub(in crate::postgres) fn calls(&self) -> impl Iterator<Item = (u32, usize)> {
+        self.nodes
+            .iter()
+            .filter_map(|node| Some((node.number("funcid")?, node.children.get("args").map_or(0, Vec::len))))
+    }
+
     pub(in crate::postgres) fn collations(&self) -> BTreeSet<u32> {
         self.ids_in(&["inputcollid", "varcollid", "collOid"])
     }

@@ -3,6 +3,8 @@
 //! Invalidating more would not help, because PostgreSQL reports neither the passing of time nor which tables a function
 //! reads.
 
+use std::collections::BTreeSet;
+
 use tokio_postgres::{Client, types::Type};
 
 use super::{
@@ -46,8 +48,9 @@ const OPAQUE_FUNCTION: &str = "
         | (plain|phrase|websearch_)?to_ts(query|vector) | ts_(headline|match_tq|match_tt))$')
     LIMIT 1";
 
-/// Returns the trees of the default arguments of the functions `$1`.
-const DEFAULTS: &str = "SELECT coalesce(string_agg(proargdefaults::text, ' '), '') FROM pg_proc WHERE oid = ANY($1)";
+/// Returns the trees of the default arguments of the functions `$1`, if a call with `$2` arguments leaves any out.
+const DEFAULTS: &str = "SELECT coalesce(string_agg(proargdefaults::text, ' '), '')
+    FROM unnest($1, $2) AS call (id, arguments) JOIN pg_proc ON oid = id WHERE pronargs > arguments";
 
 pub(super) async fn check(client: &Client, tree: &QueryTree, select: &str) -> Result<(), FollowError> {
     if !tree.nodes.iter().any(|node| node.kind == "QUERY") {
@@ -55,15 +58,17 @@ pub(super) async fn check(client: &Client, tree: &QueryTree, select: &str) -> Re
     }
     check_tree(client, tree, Some(select)).await?;
     // Only the planner adds default arguments to a call, and those may have calls of their own.
-    let mut seen = tree.functions();
+    let mut seen = BTreeSet::from_iter(tree.calls());
     let mut pending = Vec::from_iter(seen.clone());
     while !pending.is_empty() {
-        let row = client.query_typed_one(DEFAULTS, &[(&pending, Type::OID_ARRAY)]).await?;
+        let (functions, arguments): (Vec<_>, Vec<_>) = pending.iter().map(|(id, len)| (*id, *len as i64)).unzip();
+        let row =
+            client.query_typed_one(DEFAULTS, &[(&functions, Type::OID_ARRAY), (&arguments, Type::INT8_ARRAY)]).await?;
         let defaults = QueryTree::parse(row.try_get(0)?);
         if !defaults.nodes.is_empty() {
             check_tree(client, &defaults, None).await?;
         }
-        pending = defaults.functions().into_iter().filter(|function| seen.insert(*function)).collect();
+        pending = defaults.calls().filter(|call| seen.insert(*call)).collect();
     }
     Ok(())
 }

@@ -70,6 +70,8 @@ struct Relation {
     /// The names that a plan may print for its columns in place of their own: a query's aliases, and the names that they had
     /// when a view was created.
     aliases: BTreeSet<String>,
+    /// If a query gives two columns one name, a plan makes up another for one of them.
+    has_distinct_names: bool,
 }
 
 struct RelationColumn {
@@ -142,8 +144,8 @@ impl Relations {
     fn to_table(&self, oid: u32, relation: &Relation, memberships: Vec<Membership>) -> Table {
         let lineage = Vec::from_iter(relation.lineage.iter().filter_map(|oid| self.by_oid.get(oid)));
         let is_alias = |column: &RelationColumn| lineage.iter().any(|relation| relation.aliases.contains(&column.name));
-        let has_true_names = !relation.columns.iter().any(is_alias);
-        let comparable = relation.columns.iter().filter(|column| has_true_names && !column.is_generated);
+        let has_distinct_names = lineage.iter().all(|relation| relation.has_distinct_names);
+        let comparable = relation.columns.iter().filter(|it| has_distinct_names && !is_alias(it) && !it.is_generated);
         let comparable = comparable.filter_map(|column| {
             let comparable = Comparable::of_type(column.type_oid).filter(|it| !self.inexact.contains(it))?;
             Some((column.name.clone(), comparable))
@@ -206,6 +208,7 @@ impl Relation {
             columns: Vec::new(),
             selected,
             aliases: BTreeSet::new(),
+            has_distinct_names: true,
         })
     }
 
@@ -229,6 +232,9 @@ impl Relation {
 
     /// Takes note of the names that one mention of the relation has for its columns.
     fn add_aliases(&mut self, names: &[String]) {
+        // A dropped column has the empty name.
+        let mut seen = BTreeSet::new();
+        self.has_distinct_names &= names.iter().all(|name| name.is_empty() || seen.insert(name));
         for column in &self.columns {
             let name = usize::try_from(column.number - 1).ok().and_then(|place| names.get(place));
             self.aliases.extend(name.filter(|name| **name != column.name).cloned());

@@ -58,7 +58,7 @@ async fn query_whose_result_can_change_by_itself_is_refused() {
         assert!(error.message().contains(cause), "{select}: {error}");
     }
     let harmless = "SELECT id || name, to_char(views, '9'), CURRENT_USER, jsonb_build_object('at', 'now'),
-        '2020-01-01'::date, NULL::date AS never, since(day), to_date(name, 'YYYY') FROM products, launched WHERE id = $1";
+        '2020-01-01'::date, NULL::date AS never, since(day), days_since(day, day, 1), to_date(name, 'YYYY') FROM products, launched WHERE id = $1";
     assert_eq!(origin(&server.url(), harmless).check().await, Ok(true));
 }
 
@@ -78,6 +78,8 @@ async fn equality_that_is_not_what_the_plan_prints_narrows_nothing() {
         ("", r#"SELECT id FROM t AS x (id, "b c", other) WHERE "b c" = $1"#, false),
         ("", "SELECT id FROM shown WHERE a = $1", true),
         (swap, "SELECT id FROM shown WHERE a = $1", false),
+        ("", "SELECT a FROM shown WHERE id = $1", true),
+        ("ALTER TABLE t ADD q_1 int", "SELECT u FROM (SELECT * FROM t AS x (q, q)) AS y (u, v) WHERE v = $1", false),
         ("", "SELECT id FROM t WHERE code = $1", true),
         (operator, "SELECT id FROM t WHERE code = $1", false),
     ] {

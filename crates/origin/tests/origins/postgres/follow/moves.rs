@@ -99,6 +99,19 @@ async fn feed_that_cannot_connect_anew_ends_unless_the_server_is_only_full() {
     assert!(error.contains("not permitted to log in"), "{error}");
 }
 
+/// A busy pooler turns new connections away, or keeps them waiting.
+#[tokio::test]
+#[ignore = "needs postgres, an idle machine"]
+async fn feed_stays_while_only_the_url_of_its_loads_takes_no_connection() {
+    let (server, _admin) = start_with_name("jam");
+    let address = Address::of(&server);
+    let origin = PostgresOrigin::new(config(&address.url(), NAME).listen_url(server.url())).unwrap();
+    let mut feed = Feed::of(&origin).await.unwrap();
+    drop(address);
+    assert_eq!(end_within_a_lease(&mut feed).await, None);
+    assert_eq!(feed.sync().await.unwrap(), "");
+}
+
 #[tokio::test]
 #[ignore = "needs postgres"]
 async fn server_that_has_become_read_only_confirms_nothing_and_loses_its_loads() {

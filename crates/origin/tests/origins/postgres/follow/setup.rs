@@ -130,6 +130,24 @@ async fn set_up_keeps_writers_out_of_only_one_partition_at_a_time() {
 
 #[tokio::test]
 #[ignore = "needs postgres"]
+async fn partitioned_table_is_published_whoever_owns_or_has_published_its_partitions() {
+    let (server, admin) = start_with(
+        "CREATE ROLE app LOGIN; CREATE TABLE t (id int PRIMARY KEY, v int) PARTITION BY LIST (id);
+        CREATE TABLE t1 PARTITION OF t DEFAULT PARTITION BY LIST (id); CREATE TABLE t11 PARTITION OF t1 DEFAULT;
+        CREATE PUBLICATION larder; ALTER TABLE t OWNER TO app; ALTER PUBLICATION larder OWNER TO app",
+    );
+    let error = set_up_as(&server, "app", "SELECT v FROM t11 WHERE id = $1").await.unwrap();
+    assert!(error.contains("only the owner of t11"), "{error}");
+    assert_eq!(set_up_as(&server, "app", SELECT).await, None);
+    Feed::of(&origin(&server.url(), SELECT)).await.unwrap();
+
+    admin.run("ALTER PUBLICATION larder SET TABLE t1");
+    admin.run("BEGIN; INSERT INTO t VALUES (1)");
+    assert_eq!(set_up_as(&server, "app", SELECT).await, None);
+}
+
+#[tokio::test]
+#[ignore = "needs postgres"]
 async fn table_without_a_key_is_refused_although_its_inserts_are_published() {
     let (server, _admin) =
         start_with("CREATE TABLE t (id int, v int); CREATE PUBLICATION larder FOR TABLE t WITH (publish = 'insert')");
