@@ -40,9 +40,10 @@ BEGIN
     EXECUTE 'ALTER PUBLICATION larder SET (publish_generated_columns = stored)';
   END IF;
 
-  -- Gives up rather than keep the application waiting behind its lock. Run the statements again if it does.
+  -- Gives up rather than keep the application waiting behind its lock. Run the statements again if it does. The other
+  -- settings keep it quick for thousands of partitions.
   CREATE OR REPLACE PROCEDURE pg_temp.larder_publish(followed regclass, is_trial boolean)
-  LANGUAGE plpgsql SET lock_timeout = '2s' AS $$
+  LANGUAGE plpgsql SET lock_timeout = '2s' SET plan_cache_mode = force_generic_plan SET enable_seqscan = off SET jit = off AS $$
   DECLARE
     owner regrole;
     unsafe regclass;
@@ -79,8 +80,9 @@ BEGIN
     IF is_trial THEN
       RETURN;
     END IF;
-    listed := ARRAY(SELECT prrelid FROM pg_publication_rel JOIN pg_publication ON pg_publication.oid = prpubid
-      WHERE pubname = 'larder' AND prrelid IN (SELECT unnest(family)));
+    listed := ARRAY(SELECT DISTINCT part FROM unnest(family) AS part
+      WHERE EXISTS (SELECT FROM pg_publication_rel WHERE prrelid = part
+        AND prpubid = (SELECT oid FROM pg_publication WHERE pubname = 'larder') OFFSET 0));
     -- A partition is not published yet if it is new, or has another owner.
     IF EXISTS (SELECT relid FROM pg_partition_tree(followed) WHERE isleaf
       EXCEPT SELECT relid FROM unnest(listed) AS part, pg_partition_tree(part))
