@@ -162,8 +162,8 @@ async fn memory_of_a_listener_does_not_depend_on_the_size_of_a_row() {
     poll_until(PATIENCE, "sync", async || sync(&node).await == 204).await;
     admin.run("UPDATE t SET v = 1");
     poll_until(PATIENCE, "sync", async || sync(&node).await == 204).await;
-    let growth = node.peak_resident_bytes() - before;
-    assert!(growth < VALUE_LEN / 2, "{growth} bytes");
+    let after = node.peak_resident_bytes();
+    assert!(after < before + VALUE_LEN / 2, "{before} bytes before, and {after} after");
 }
 
 #[tokio::test]
