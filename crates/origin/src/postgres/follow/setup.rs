@@ -81,8 +81,8 @@ BEGIN
       RETURN;
     END IF;
     listed := ARRAY(SELECT DISTINCT part FROM unnest(family) AS part
-      WHERE EXISTS (SELECT FROM pg_publication_rel WHERE prrelid = part
-        AND prpubid = (SELECT oid FROM pg_publication WHERE pubname = 'larder') OFFSET 0));
+      WHERE (SELECT oid FROM pg_publication WHERE pubname = 'larder')
+        = ANY(ARRAY(SELECT prpubid FROM pg_publication_rel WHERE prrelid = part)));
     -- A partition is not published yet if it is new, or has another owner.
     IF EXISTS (SELECT relid FROM pg_partition_tree(followed) WHERE isleaf
       EXCEPT SELECT relid FROM unnest(listed) AS part, pg_partition_tree(part))

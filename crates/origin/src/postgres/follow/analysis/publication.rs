@@ -14,9 +14,12 @@ const OWN: &str = "larder";
 
 /// Has a row for each way in which a publication has the table `followed`, which may be through the table above it. In a
 /// publication of all tables, a listed table is an exception.
+///
+/// `OFFSET 0` keeps the server from searching all tables of a publication, which it may still believe to be empty.
 pub(in crate::postgres::follow) const MEMBERSHIPS: &str = "\
     FROM pg_class AS member CROSS JOIN pg_publication
-      LEFT JOIN pg_publication_rel ON prpubid = pg_publication.oid AND prrelid = member.oid
+      LEFT JOIN LATERAL (SELECT * FROM pg_publication_rel WHERE prrelid = member.oid OFFSET 0) AS listing
+        ON prpubid = pg_publication.oid
     WHERE member.oid = ANY(followed || ARRAY(SELECT relid FROM pg_partition_ancestors(followed)))
       AND CASE WHEN puballtables THEN prrelid IS NULL AND NOT relispartition ELSE prrelid IS NOT NULL
         OR EXISTS (SELECT FROM pg_publication_namespace WHERE pnpubid = pg_publication.oid AND pnnspid = relnamespace) END";
