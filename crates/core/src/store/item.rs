@@ -57,6 +57,11 @@ impl Hit {
         &self.0
     }
 
+    /// Returns whether a client has put the value into a group without an origin, as opposed to filling it in.
+    pub(crate) fn was_put(&self) -> bool {
+        super::policy::is_put(&self.0)
+    }
+
     pub(crate) fn key(&self) -> &[u8] {
         self.0.key()
     }

@@ -34,7 +34,7 @@ use self::{
     format::{MEMBER_BLOCK, SnapshotHeader},
     member::MemberRestores,
     reader::SnapshotReader,
-    writer::write_snapshot,
+    writer::{SavedGroup, write_snapshot},
 };
 
 const FILE_NAME: &str = "snapshot";
@@ -66,7 +66,7 @@ pub(crate) enum SnapshotRole {
 pub struct KeptGroup {
     /// The ways in which version 0.1.1 may have identified its origin in a snapshot.
     pub previous_origins: Vec<Vec<u8>>,
-    /// Whether it is saved even if its values can be made again, as pages can.
+    /// Whether even the values that can be made again are saved: those that were loaded or filled in, and pages.
     pub is_requested: bool,
 }
 
@@ -218,6 +218,8 @@ impl Snapshots {
         node.stop_serving();
         let member = self.member.finish(node, &groups).await;
         let (path, saved_at_ms) = (dir.join(FILE_NAME), node.clock().wall_ms());
+        let to_saved = |group| SavedGroup { has_loaded_values: self.saves_loaded_values(&group), group };
+        let groups = Vec::from_iter(groups.into_iter().map(to_saved));
         let write = move || {
             let is_from_member = member.is_some();
             let header = SnapshotHeader { is_from_member, run_id: self.mark_run(&dir)?, saved_at_ms, clock_limit_ms };
@@ -246,11 +248,14 @@ impl Snapshots {
     /// Returns the open groups to save. Those without an origin come first, in case time or space runs out.
     pub(crate) fn kept_groups(&self, node: &Node) -> Vec<Group> {
         let mut groups = node.groups();
-        let is_saved =
-            |group: &Group, how: &KeptGroup| !group.is_reproducible() || how.is_requested && self.can_keep_any_group();
-        groups.retain(|group| self.kept.lock().get(&**group.name()).is_some_and(|how| is_saved(group, how)));
+        groups.retain(|group| self.kept.lock().contains_key(&**group.name()));
+        groups.retain(|group| !group.is_reproducible() || self.saves_loaded_values(group));
         groups.sort_by_key(Group::has_origin);
         groups
+    }
+
+    fn saves_loaded_values(&self, group: &Group) -> bool {
+        self.can_keep_any_group() && self.kept.lock().get(&**group.name()).is_some_and(|how| how.is_requested)
     }
 
     /// Returns this run's ID, and writes a single node's marker the first time.

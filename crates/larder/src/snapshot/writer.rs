@@ -21,12 +21,19 @@ const BLOCK_LEN: usize = 256 << 10;
 /// How much a snapshot gives back when it has filled the disk, so that the journal can close and open again.
 const DISK_RESERVE: u64 = 16 << 20;
 
+/// A group to save.
+pub(super) struct SavedGroup {
+    pub(super) group: Group,
+    /// Whether the values that were loaded or filled in are saved too.
+    pub(super) has_loaded_values: bool,
+}
+
 /// Writes `groups` to a new file. After an error the file keeps the blocks that it has.
 pub(super) fn write_snapshot(
     path: &Path,
     header: SnapshotHeader,
     member: Option<&MemberRecord>,
-    groups: &[Group],
+    groups: &[SavedGroup],
     is_unconfirmed: bool,
     until: Instant,
 ) -> io::Result<()> {
@@ -41,7 +48,7 @@ pub(super) fn write_snapshot(
         }
         // Compressed values take several times their memory here, and must not cost other groups the time or the space.
         let mut groups = Vec::from_iter(groups);
-        groups.sort_by_cached_key(|group| group.store_stats().saved_bytes > 0);
+        groups.sort_by_cached_key(|saved| saved.group.store_stats().saved_bytes > 0);
         groups.iter().try_for_each(|group| write_group(&file, header, group, is_unconfirmed, until))?;
         (&file).write_all(&END_MARK)?;
         file.sync_all()
@@ -57,7 +64,7 @@ pub(super) fn write_snapshot(
 fn write_group(
     mut file: &File,
     header: SnapshotHeader,
-    group: &Group,
+    SavedGroup { group, has_loaded_values }: &SavedGroup,
     is_unconfirmed: bool,
     until: Instant,
 ) -> io::Result<()> {
@@ -67,6 +74,9 @@ fn write_group(
         tracing::warn!(group = %name, "the entries are not saved, because their change feed would have a gap");
         return Ok(());
     };
+    if *has_loaded_values {
+        frozen.include_loaded_values();
+    }
     if is_unconfirmed {
         frozen.include_unclaimed_slots();
     }

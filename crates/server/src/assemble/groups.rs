@@ -197,7 +197,9 @@ impl DaemonGroups {
     fn set_warm_restart(&self, name: &str, config: &GroupSection) {
         if self.started_with.restarts_warm(name, config) {
             let previous_origins = previous_release::origin_identities(config);
-            self.node.snapshots().keep(name, KeptGroup { previous_origins, is_requested: true });
+            self.node
+                .snapshots()
+                .keep(name, KeptGroup { previous_origins, is_requested: config.warm_restart.is_some() });
         } else {
             self.node.snapshots().forget(name);
         }

@@ -57,6 +57,8 @@ pub struct FrozenGroup<'a> {
     committing: HashSet<Key>,
     /// The slots whose entries are outdated, or still here after a handoff.
     released: SlotSet,
+    /// Whether loaded and filled values are saved too. Their invalidations fail while the node is down.
+    has_loaded_values: bool,
     scan: Hottest,
     now: Now,
 }
@@ -77,7 +79,19 @@ impl<'a> FrozenGroup<'a> {
         let unclaimed = parts.ownership.unclaimed();
         let current = unclaimed.difference(&parts.ownership.slots().purging(&unclaimed));
         let released = Slot::all().collect::<SlotSet>().difference(&current);
-        group.paths().feed.is_connected().is_none().then_some(Self { group, committing, released, scan, now })
+        group.paths().feed.is_connected().is_none().then_some(Self {
+            group,
+            committing,
+            released,
+            has_loaded_values: false,
+            scan,
+            now,
+        })
+    }
+
+    /// Also includes the values that were loaded or filled in, which may be outdated by the next start.
+    pub fn include_loaded_values(&mut self) {
+        self.has_loaded_values = true;
     }
 
     /// Also includes the slots that the node has not claimed, for a member whose saved values were never confirmed (N4).
@@ -94,7 +108,8 @@ impl<'a> FrozenGroup<'a> {
         for (hit, rank) in store.next_ranked(&mut self.scan, usize::MAX, now.moment, |_| true) {
             let (key, Meta { slot, tier, version, load_start, fresh_until, keep_until }) = (hit.key(), hit.meta());
             let is_own = tier == Tier::Main && !self.released.contains(slot);
-            if is_own && !self.committing.contains(key) && !has_record(self.group, key) {
+            let is_wanted = self.has_loaded_values || hit.was_put();
+            if is_own && is_wanted && !self.committing.contains(key) && !has_record(self.group, key) {
                 let expiry_ms = (fresh_until != Moment::NEVER).then(|| (to_wall(fresh_until), to_wall(keep_until)));
                 visit(&SavedEntry { key, value: hit.clone().into_value(), version, load_start, expiry_ms, rank });
             }

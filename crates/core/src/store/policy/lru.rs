@@ -8,7 +8,7 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
-use super::{EvictionPolicy, EvictionWork};
+use super::{EvictionPolicy, EvictionWork, puts::PUT_FLAG};
 use crate::{
     Moment,
     store::{
@@ -20,10 +20,10 @@ use crate::{
     },
 };
 
-/// Times are counted in ticks of 2^26 ns, or 67 ms. The 31 bits that an arrival has for its time then last four years.
+/// Times are counted in ticks of 2^26 ns, or 67 ms. The 30 bits that an arrival has for its time then last two years.
 /// After that, only the order among arrivals suffers.
 const TICK_SHIFT: u32 = 26;
-const TICK_MAX: u32 = QueuePosition::UNQUEUED_FLAG - 1;
+const TICK_MAX: u32 = PUT_FLAG - 1;
 
 /// The tick of a shard's first use. An arrival may have been idle for up to 200 days by then.
 const FIRST_TICK: u32 = 1 << 28;
@@ -40,7 +40,7 @@ pub(in crate::store) struct Lru {
 
 /// Returns the tick of the entry's last use if it is an arrival.
 fn arrival_tick(entry: &Entry) -> Option<u32> {
-    entry.policy_bits().checked_sub(QueuePosition::UNQUEUED_FLAG)
+    (entry.policy_bits() & !PUT_FLAG).checked_sub(QueuePosition::UNQUEUED_FLAG)
 }
 
 fn ticks(time: Duration) -> u32 {
@@ -61,7 +61,7 @@ impl Lru {
     }
 
     fn push(&mut self, locator: Locator, entry: &Entry) {
-        entry.set_policy_bits(0);
+        entry.set_policy_bits(entry.policy_bits() & PUT_FLAG);
         self.chunks.push(&mut self.queue, locator, entry);
         self.chunks.set_stamp(QueuePosition::from_entry(entry), self.tick);
     }
@@ -146,7 +146,7 @@ impl EvictionPolicy for Lru {
             return 0;
         }
         let moved = self.forget(entry, index);
-        entry.set_policy_bits(QueuePosition::UNQUEUED_FLAG | tick);
+        entry.set_policy_bits(entry.policy_bits() & PUT_FLAG | QueuePosition::UNQUEUED_FLAG | tick);
         moved
     }
 }

@@ -23,7 +23,7 @@ use crate::store::{
 /// These share an entry's policy bits with those of S3-FIFO, which leaves [`PUT_FLAG`] alone.
 const ACTIVE_FLAG: u32 = 1 << QueuePosition::BITS;
 const REACTIVATED_FLAG: u32 = ACTIVE_FLAG << 1;
-const PUT_FLAG: u32 = 1 << 30;
+pub(super) const PUT_FLAG: u32 = 1 << 30;
 
 /// How many entries become inactive for a put. With more than one, the inactive queue catches up when it is too short.
 pub(super) const DEACTIVATIONS_MAX: usize = 2;
@@ -31,12 +31,12 @@ pub(super) const DEACTIVATIONS_MAX: usize = 2;
 /// A value is *recent* while the newer ones take less than this part of the capacity.
 const RECENT_PARTS: u64 = 4;
 
-/// Marks a new entry as a put value. LRU ignores that.
+/// Marks a new entry as a put value. LRU keeps the mark, but evicts all entries alike.
 pub(in crate::store) fn mark_as_put(entry: &Entry) {
     entry.set_policy_bits(PUT_FLAG);
 }
 
-/// Returns whether the entry is a put value. Meaningless under LRU.
+/// Returns whether the entry is a put value.
 #[inline]
 pub(in crate::store) fn is_put(entry: &Entry) -> bool {
     entry.policy_bits() & PUT_FLAG != 0

@@ -484,3 +484,26 @@ async fn restored_entry_without_a_ttl_gets_one_only_in_a_group_with_an_origin() 
     assert_eq!(text(&group, "k").await.unwrap(), "new");
     assert_eq!(text(&plain, "k").await.unwrap(), "put");
 }
+
+/// Its source may change while the node is down, and the invalidation would then fail.
+#[tokio::test]
+async fn filled_value_is_saved_only_on_request() {
+    for (policy, is_requested) in [(Policy::S3Fifo, false), (Policy::Lru, false), (Policy::S3Fifo, true)] {
+        let machine = Machine::new();
+        // The last run finds what the one before it has restored and saved again.
+        for run in 0..3 {
+            let node = machine.builder().start().await.unwrap();
+            let builder = node.plain_group("plain").policy(policy);
+            let group = if is_requested { open(builder) } else { builder.open().unwrap() };
+            if run == 0 {
+                group.put("put", "session").await.unwrap();
+                group.get_with("filled", || async { Ok::<_, !>(Some("row")) }).await.unwrap();
+            }
+            let is_cached = |key: &str| group.core().get_now(key.as_bytes()).is_some();
+            if run != 1 {
+                assert_eq!([is_cached("put"), is_cached("filled")], [true, run == 0 || is_requested], "{policy:?}");
+            }
+            node.shutdown().await;
+        }
+    }
+}
