@@ -4,6 +4,7 @@ pub use crate::{
     cluster::{CONSENT_LOG_LEN_MAX, DepartureCause, FAILOVER_WAIT_DEFAULT, HeardRun, Tenure, TenureLog},
     group::{
         cache::sharding::ENCLOSED_NAME_LEN_MAX,
+        config::RedisDel,
         copies::{CopySlots, CopyStats},
         edit::{BatchOwner, EDITED_KEYS_MAX, EditOrder, EditOutcome, EditOutcomes, LocalEdit},
         editor::{Draft, EditScope, Editor, KeyOpener, KeyScope, KeyUses},

@@ -395,6 +395,13 @@ impl<'a> GroupBuilder<'a> {
         self
     }
 
+    /// Declares that all clients spell each key in one way. Otherwise a group that writes or follows a change feed does
+    /// not cache a key that its SQL origin may match in spellings that Larder can't list, such as `Émile` and `émile`.
+    pub fn one_spelling(mut self, is_declared: bool) -> Self {
+        self.config.has_one_spelling = is_declared;
+        self
+    }
+
     /// Sets the maximum number of concurrent loads on this node.
     pub fn origin_concurrency(mut self, loads: usize) -> Self {
         self.config.origin_concurrency = loads;

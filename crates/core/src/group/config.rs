@@ -48,6 +48,15 @@ pub enum LoadLock {
     Strict,
 }
 
+/// What the Redis command `DEL` does in a group that writes to its origin.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum RedisDel {
+    /// It removes only the cached value.
+    Invalidate,
+    /// It deletes the key at the origin.
+    Delete,
+}
+
 /// How a group caches and loads its values. [`GroupConfig::default`] returns the documented defaults.
 ///
 /// ```
@@ -101,6 +110,12 @@ pub struct GroupConfig {
     pub origin_budget: usize,
     /// Whether each load takes a cluster-wide lock on its key. Such loads are not batched.
     pub load_lock: LoadLock,
+    /// Whether all clients spell each key in one way. Otherwise a group that writes or follows a change feed does not
+    /// cache a key that its SQL origin may match in spellings that Larder can't list, such as `Émile` and `émile`.
+    pub has_one_spelling: bool,
+    /// What the Redis command `DEL` does if the group writes to its origin. With `None`, it invalidates and then fails.
+    #[doc(hidden)]
+    pub redis_del: Option<RedisDel>,
     /// Whether the user has set `negative_ttl`. If so, it limits an origin's lifetime for "not found" even when it
     /// equals the default.
     #[doc(hidden)]
@@ -143,6 +158,8 @@ impl Default for GroupConfig {
             origin_concurrency: 64,
             origin_budget: 0,
             load_lock: LoadLock::Off,
+            has_one_spelling: false,
+            redis_del: None,
             is_negative_ttl_set: false,
             names_failed_keys: false,
             keeps_copies: false,
@@ -200,7 +217,7 @@ impl GroupConfig {
     #[doc(hidden)]
     pub fn replace_shown(&mut self, new: &Self) {
         let Self { is_negative_ttl_set, names_failed_keys, keeps_copies, .. } = *self;
-        let Self { is_unsharded, has_redis_slots, rejects_when_full, .. } = *self;
+        let Self { is_unsharded, has_redis_slots, rejects_when_full, redis_del, .. } = *self;
         *self = Self {
             is_negative_ttl_set,
             names_failed_keys,
@@ -208,6 +225,7 @@ impl GroupConfig {
             is_unsharded,
             has_redis_slots,
             rejects_when_full,
+            redis_del,
             ..*new
         };
     }

@@ -3,6 +3,7 @@
 use std::{any::Any, sync::Arc};
 
 use futures_util::future::{BoxFuture, join_all};
+use tokio::time::Instant;
 
 use super::{
     cache::LocalCache,
@@ -10,9 +11,10 @@ use super::{
     journal::GroupJournal,
     origin_calls::OriginCalls,
     parts::GroupParts,
+    read::ReadPath,
 };
 use crate::{
-    Error, Key, Moment, Store, Update, UpdateError,
+    Change, Error, Key, Moment, Store, Update, UpdateError, Value,
     cluster::Cluster,
     message::{Settled, Settlement},
     ownership::SlotGate,
@@ -26,17 +28,19 @@ pub(crate) struct FlushPath {
     cache: Arc<LocalCache>,
     origin: Arc<OriginCalls>,
     journal: Arc<GroupJournal>,
+    reads: Arc<ReadPath>,
     invalidations: Arc<InvalidationPath>,
 }
 
 impl FlushPath {
-    pub(super) fn new(parts: &GroupParts, invalidations: &Arc<InvalidationPath>) -> Self {
+    pub(super) fn new(parts: &GroupParts, reads: &Arc<ReadPath>, invalidations: &Arc<InvalidationPath>) -> Self {
         Self {
             cluster: parts.cluster.clone(),
             gate: parts.gate.clone(),
             cache: parts.cache.clone(),
             origin: parts.origin.clone(),
             journal: parts.journal.clone(),
+            reads: reads.clone(),
             invalidations: invalidations.clone(),
         }
     }
@@ -64,8 +68,24 @@ impl FlushPath {
     pub(super) async fn settle(&self, settlements: Vec<Settlement>) -> Result<(), Error> {
         let doubtful = self.journal.settle(settlements).await?;
         // Invalidate last. While the record exists, a get would cache it again.
-        join_all(doubtful.iter().map(|settlement| self.invalidate(settlement))).await;
+        let replace = async |settlement| {
+            self.invalidate(settlement).await;
+            self.read_back(&settlement.key).await;
+        };
+        join_all(doubtful.iter().map(replace)).await;
         Ok(())
+    }
+
+    /// Loads the key of a put that has a ttl or tags, while those can still be added to the origin's value.
+    async fn read_back(&self, key: &Key) {
+        if !self.origin.has_flushed_put(key) {
+            return;
+        }
+        let deadline = Instant::now() + self.cache.config().hard_timeout;
+        if let Err(error) = self.reads.get_again(key.as_bytes(), deadline).await {
+            tracing::debug!(group = %self.cache.name(), %error, "a flushed put is not read back, so it is not cached");
+        }
+        self.origin.forget_flushed_put(key);
     }
 
     /// Invalidates a key on all nodes, so that the next get returns what the origin has made of the write.
@@ -148,21 +168,32 @@ impl Store for MeteredStore {
         Box::pin(async move {
             let timer = self.start_timer();
             let keys: Vec<Key> = updates.iter().map(|update| update.key.clone()).collect();
-            let reads_back = self.store.reads_back();
-            let updates = updates.into_iter().map(|update| self.path.origin.as_spelled(update)).collect();
+            let (origin, reads_back) = (&self.path.origin, self.store.reads_back());
+            let updates = Vec::from_iter(updates.into_iter().map(|update| origin.as_spelled(update)));
+            let described_puts = Vec::from_iter(updates.iter().map(put_with_ttl_or_tags));
             let results = self.store.flush_and_confirm(updates).await;
             timer.finish(&results);
-            let note = |(key, result): (Key, Result<Applied, UpdateError>)| {
-                if result? == Applied::Unconfirmed || reads_back || self.path.origin.may_be_alias(&key) {
+            let note = |((key, put), result): ((Key, Option<Value>), Result<Applied, UpdateError>)| {
+                let is_doubtful =
+                    result? == Applied::Unconfirmed || origin.may_be_alias(&key) || origin.may_miss_changes(&key);
+                if let Some(put) = put.filter(|_| reads_back && !is_doubtful) {
+                    origin.remember_flushed_put(key.clone(), put);
+                }
+                if is_doubtful || reads_back {
                     self.path.journal.invalidate_once_settled(key);
                 }
                 Ok(())
             };
-            keys.into_iter().zip(results).map(note).collect()
+            keys.into_iter().zip(described_puts).zip(results).map(note).collect()
         })
     }
 
     fn fences(&self) -> bool {
         self.store.fences()
     }
+}
+
+fn put_with_ttl_or_tags(update: &Update) -> Option<Value> {
+    let Change::Put(value) = &update.change else { return None };
+    (value.expiry().is_some() || !value.tag_list().is_empty()).then(|| value.clone())
 }

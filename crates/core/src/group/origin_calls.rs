@@ -1,7 +1,16 @@
 //! [`OriginCalls`]: calls a group's [`Origin`], if it has one, with the group's current settings and metrics.
 
-use std::{pin::pin, sync::Arc, time::Duration};
+use std::{
+    collections::HashMap,
+    pin::pin,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
+};
 
+use parking_lot::Mutex;
 use tokio::time::Instant;
 use tracing::Instrument;
 
@@ -12,7 +21,7 @@ use super::{
     host::GroupHost,
 };
 use crate::{
-    Change, Error, ErrorKind, Key, Update, Value, View,
+    Change, Error, ErrorKind, Key, Moment, Update, Value, View,
     cluster::Cluster,
     flight::WaitError,
     message::{EntryPage, PeerWrite, SaltedSource, WriteOp},
@@ -28,11 +37,21 @@ pub(super) struct OriginCalls {
     cluster: Arc<Cluster>,
     cache: Arc<LocalCache>,
     origin: Option<Origin>,
+    has_feed: AtomicBool,
+    /// The write-behind puts that are about to be read back, each with the time of its flush. It holds no more than the
+    /// flushes that wait to be settled.
+    flushed_puts: Mutex<HashMap<Key, (Value, Moment)>>,
 }
 
 impl OriginCalls {
     pub(super) fn new(host: &GroupHost, cache: &Arc<LocalCache>, origin: Option<Origin>) -> Self {
-        Self { cluster: host.cluster.clone(), cache: cache.clone(), origin }
+        Self {
+            cluster: host.cluster.clone(),
+            cache: cache.clone(),
+            origin,
+            has_feed: AtomicBool::default(),
+            flushed_puts: Mutex::default(),
+        }
     }
 
     #[inline]
@@ -117,6 +136,36 @@ impl OriginCalls {
         }
     }
 
+    /// Returns the other spellings of a tag that names a part of the keys.
+    pub(super) fn tag_spellings(&self, tag: &[u8]) -> Vec<Vec<u8>> {
+        self.get().map(|origin| origin.loader().tag_spellings(tag)).unwrap_or_default()
+    }
+
+    pub(super) fn note_feed(&self) {
+        self.has_feed.store(true, Ordering::Release);
+    }
+
+    /// Returns whether `key` must not be cached, because a write or a reported change may name it in a spelling that
+    /// can't be told from another key (G9).
+    pub(super) fn may_miss_changes(&self, key: &Key) -> bool {
+        self.get().is_some_and(|origin| origin.loader().has_unknown_spellings(key))
+            && (self.is_writable() || self.cache.writes_behind() || self.has_feed.load(Ordering::Acquire))
+            && !self.cache.config().has_one_spelling
+    }
+
+    /// Gives the loads of `key` the metadata of a put that has just been flushed. Its expiry is what remains of its ttl.
+    pub(super) fn remember_flushed_put(&self, key: Key, put: Value) {
+        self.flushed_puts.lock().insert(key, (put, self.cache.now()));
+    }
+
+    pub(super) fn has_flushed_put(&self, key: &Key) -> bool {
+        self.flushed_puts.lock().contains_key(key)
+    }
+
+    pub(super) fn forget_flushed_put(&self, key: &Key) {
+        self.flushed_puts.lock().remove(key);
+    }
+
     /// Rejects the load if the key or the origin is backing off after failures.
     #[inline]
     pub(super) fn check_breaker(&self, key: &Key) -> Result<BreakerVerdict, Error> {
@@ -153,7 +202,7 @@ impl OriginCalls {
         let context = self.context(&limits, &self.cache.stats().origin_load);
         self.announce_load();
         let loaded = origin.load(permit, key, self.value_to_revalidate(key), context).await?;
-        Ok(self.limit_lifetime(origin, loaded))
+        Ok(self.prepare_for_cache(origin, key, loaded))
     }
 
     /// Like [`load`](Self::load), but loads several keys in one request and delivers each result with its key's place.
@@ -169,11 +218,28 @@ impl OriginCalls {
             (Some(origin), _) => {
                 let limits = self.cache.config().origin_limits();
                 let context = self.context(&limits, &self.cache.stats().origin_load_many);
-                let limit = |loaded| self.limit_lifetime(origin, loaded);
+                let prepare = |place: usize, loaded: Result<OriginValue, Error>| {
+                    deliver(place, loaded.map(|loaded| self.prepare_for_cache(origin, &keys[place], loaded)));
+                };
                 self.announce_load();
-                origin.load_many(permit, keys, context, |place, loaded| deliver(place, loaded.map(limit))).await;
+                origin.load_many(permit, keys, context, prepare).await;
             }
         }
+    }
+
+    /// Settles how long a loaded value may be cached, and with which metadata.
+    fn prepare_for_cache(&self, origin: &Origin, key: &Key, loaded: OriginValue) -> OriginValue {
+        let loaded = self.limit_lifetime(origin, loaded);
+        if self.may_miss_changes(key) {
+            return OriginValue { ttl: Some(Duration::ZERO), ..loaded };
+        }
+        if self.cache.writes_behind()
+            && let Some((put, flushed_at)) = self.flushed_puts.lock().get(key)
+        {
+            let put_ttl = put.expiry().map(|left| left.saturating_sub(self.cache.now().since(*flushed_at)));
+            return add_put_metadata(loaded, put, put_ttl);
+        }
+        loaded
     }
 
     fn announce_load(&self) {
@@ -201,6 +267,9 @@ impl OriginCalls {
         permit: &Arc<CallPermit>,
         deadline: Instant,
     ) -> WriteOp {
+        if self.may_miss_changes(&write.key) {
+            return WriteOp::Invalidate { ends_guard: false };
+        }
         let op = alias::without_spelling(&write.op);
         let (WriteOp::Put { value: put, ttl }, true) = (&op, origin.reads_back()) else {
             return if applied == Applied::Confirmed { op } else { WriteOp::Invalidate { ends_guard: false } };
@@ -218,20 +287,10 @@ impl OriginCalls {
 
     /// Adds the metadata of a put to the value that was read back. Returns `None` if the result can't be cached.
     fn merge_put(&self, put: &Value, put_ttl: Option<Duration>, loaded: OriginValue) -> Option<WriteOp> {
-        // A put can shorten the lifetime that the origin gives the value, but not extend it.
-        let ttl = loaded.ttl.map(|ttl| self.cache.jittered(ttl)).into_iter().chain(put_ttl).min();
-        let value = loaded.value.map(|value| {
-            let expiry = value.expiry().into_iter().chain(put_ttl).min();
-            value.with_expiry(expiry)
-        });
+        let loaded = OriginValue { ttl: loaded.ttl.map(|ttl| self.cache.jittered(ttl)), ..loaded };
+        let OriginValue { value, ttl } = add_put_metadata(loaded, put, put_ttl);
         let (value, ttl) = self.cache.config().apply_expiry(value, self.cache.effective_ttl(true, ttl));
-        let mut value = value.filter(|_| ttl != Some(Duration::ZERO))?;
-        if let (None, Some(content_type)) = (value.content_type(), put.content_type()) {
-            value = value.with_content_type(content_type);
-        }
-        let added = put.tag_list().iter().filter(|tag| !value.tag_list().contains(tag));
-        let tags = TagList::from_tags(value.tag_list().iter().chain(added).copied())?;
-        Some(WriteOp::Put { value: value.with_tag_list(tags), ttl })
+        Some(WriteOp::Put { value: value.filter(|_| ttl != Some(Duration::ZERO))?, ttl })
     }
 
     /// Returns a written value with closed stale windows, or `None` if it gets those of the group. The `ttl` of a put is
@@ -280,5 +339,23 @@ impl OriginCalls {
         // A client can send any media type, and must not reach another row that way.
         let spelled = spelled.filter(|spelled| self.spelling(spelled).candidates().contains(&update.key));
         Update { key: spelled.unwrap_or(update.key), change: Change::Put(value), ..update }
+    }
+}
+
+/// Adds the ttl, the media type and the tags of a put to what the origin has made of it.
+fn add_put_metadata(loaded: OriginValue, put: &Value, put_ttl: Option<Duration>) -> OriginValue {
+    let Some(value) = loaded.value else { return loaded };
+    // A put can shorten the lifetime that the origin gives the value, but not extend it.
+    let ttl = loaded.ttl.into_iter().chain(put_ttl).min();
+    let expiry = value.expiry().into_iter().chain(put_ttl).min();
+    let mut value = value.with_expiry(expiry);
+    if let (None, Some(content_type)) = (value.content_type(), put.content_type()) {
+        value = value.with_content_type(content_type);
+    }
+    let added = put.tag_list().iter().filter(|tag| !value.tag_list().contains(tag));
+    match TagList::from_tags(value.tag_list().iter().chain(added).copied()) {
+        Some(tags) => OriginValue { value: Some(value.with_tag_list(tags)), ttl },
+        // An invalidation of a tag that does not fit would miss the value.
+        None => OriginValue { value: Some(value), ttl: Some(Duration::ZERO) },
     }
 }

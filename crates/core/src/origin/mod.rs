@@ -230,6 +230,10 @@ impl Origin {
         result
     }
 
+    pub(crate) fn applies_expiry(&self) -> bool {
+        self.store.as_ref().is_some_and(|store| store.applies_expiry())
+    }
+
     pub(crate) fn reads_back(&self) -> bool {
         self.store.as_ref().is_some_and(|store| store.reads_back())
     }

@@ -190,6 +190,19 @@ pub trait Loader: Send + Sync + 'static {
         None
     }
 
+    /// Returns whether the origin may match `key` in spellings that [`key_spelling`](Self::key_spelling) does not map to
+    /// one key. Every load calls this.
+    #[doc(hidden)]
+    fn has_unknown_spellings(&self, _key: &Key) -> bool {
+        false
+    }
+
+    /// Returns the spellings in which cached keys may have `tag`, if it names a part of theirs.
+    #[doc(hidden)]
+    fn tag_spellings(&self, _tag: &[u8]) -> Vec<Vec<u8>> {
+        Vec::new()
+    }
+
     /// Returns the tags that follow from a key. The loader's values must then have no others.
     #[doc(hidden)]
     fn key_tags(&self) -> Option<Arc<dyn KeyTags>> {

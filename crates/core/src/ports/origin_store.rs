@@ -110,6 +110,12 @@ pub trait Store: Send + Sync + 'static {
         false
     }
 
+    /// Returns whether the origin deletes a value when the [expiry](crate::Value::expiry) of its put has passed. Only
+    /// then do Redis clients get to set one.
+    fn applies_expiry(&self) -> bool {
+        false
+    }
+
     /// Returns whether the origin may store other bytes than it is given, as a database with defaults or triggers does.
     /// A write-through put then loads the key again and caches what it finds, and a write-behind flush invalidates it.
     fn reads_back(&self) -> bool {

@@ -215,8 +215,12 @@ impl FakeRecords {
         for record_key in record_keys {
             let newest = self.disk.lock().records.values().rfind(|record| record.id.place == record_key).cloned();
             let target = self.volatile.groups.lock().get(&record_key.group).cloned();
-            let (Some(Record { change, id, idempotency_key, .. }), Some((group, store))) = (newest, target) else {
+            let (Some(Record { change, id, idempotency_key, ttl, .. }), Some((group, store))) = (newest, target) else {
                 continue;
+            };
+            let change = match change {
+                Change::Put(value) => Change::Put(value.with_expiry(ttl)),
+                Change::Delete => Change::Delete,
             };
             let (key, version, deadline) = (record_key.key.clone(), id.version, Instant::now() + TIMEOUT);
             let update = Update { key: key.clone(), change, version, idempotency_key, deadline };

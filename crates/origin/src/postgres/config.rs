@@ -124,6 +124,9 @@ impl PostgresConfig {
     ///
     /// Keys missing from the result are looked up with `select`, because the database may return a key in a different
     /// form. For example, a `char(n)` column pads `42` with spaces.
+    ///
+    /// The statement is used only if its text shows that its first column is the key, and that it has all conditions of
+    /// `select`. Otherwise the origin logs a warning, and loads each key with `select`.
     #[must_use]
     pub fn select_many(mut self, statement: impl Into<Box<str>>) -> Self {
         self.sql.select_many = Some(with_line_feeds(&statement.into()).into());

@@ -30,6 +30,10 @@ pub(super) enum KeyType {
 }
 
 impl KeyType {
+    /// One type for each way of spelling keys. UUIDs fold their case as citext does.
+    const EACH_RULE: [Self; 7] =
+        [Self::Citext, Self::Padded, Self::Date, Self::Timestamp, Self::Timestamptz, Self::Numeric, Self::Inet];
+
     /// Classifies a PostgreSQL type. Returns `None` if it is unsupported.
     pub(super) fn from_type(sql_type: &Type) -> Option<Self> {
         Some(match *sql_type {
@@ -87,13 +91,15 @@ impl KeyType {
         }
     }
 
+    /// Returns the canonical spellings that a part of a key has in any type.
+    pub(super) fn possible_spellings(part: &[u8]) -> Vec<Vec<u8>> {
+        Self::EACH_RULE.into_iter().filter_map(|key_type| Some(key_type.canonical(part)?.into_owned())).collect()
+    }
+
     /// Returns what can be said about a key of any type.
     pub(super) fn guess_spelling(pattern: &KeyPattern, key: &Key) -> KeySpelling {
-        // UUIDs fold their case as citext does.
-        let types =
-            [Self::Citext, Self::Padded, Self::Date, Self::Timestamp, Self::Timestamptz, Self::Numeric, Self::Inet];
         let respell = |key_type: Self| pattern.respell(key, |_, part| key_type.canonical(part).map(Cow::into_owned));
-        let candidates: Vec<Key> = types.into_iter().filter_map(respell).collect();
+        let candidates: Vec<Key> = Self::EACH_RULE.into_iter().filter_map(respell).collect();
         if candidates.is_empty() { KeySpelling::Canonical } else { KeySpelling::Unknown(candidates) }
     }
 

@@ -55,15 +55,13 @@ use self::{
     pool::{ConnectError, PooledConnection, PostgresPool},
     quota::Purpose,
     servers::PostgresServers,
-    spelling::{compared_parts, find_unknown_spellings},
     statement::{PreparedSelect, SqlStatements, is_stale_statement},
     tls::PostgresTls,
 };
 use crate::{
     ConfigError, SqlFormat,
     sql::{
-        BatchRows, KeyPattern, KeyRows, KeyUse, Reads, RowCollector, define_reads, define_writes,
-        warn_of_unknown_spellings,
+        BatchRows, KeyPattern, KeyRows, Reads, RowCollector, define_reads, define_writes, warn_of_unknown_spellings,
     },
     too_large,
 };
@@ -164,16 +162,11 @@ impl PostgresOrigin {
     /// Fails if the server rejects the login in `url`, or if `select`, `select_many`, `upsert`, `delete` or
     /// `upsert_many` is invalid. With `follow`, it also fails if `select` can't be followed, or `url` leads to a standby.
     pub async fn check(&self) -> Result<bool, ConfigError> {
-        let selects = compared_parts(&self.sql.select, &self.pattern);
-        if selects.iter().any(|(_, select)| KeyUse::of(select) == KeyUse::Converted) {
-            self.report_unknown_spellings("the statement converts the key or its column");
-        }
         match self.pool.acquire_verified().await {
             Ok(connection) => {
-                for (place, select) in &selects {
-                    if let Some(reason) = find_unknown_spellings(&connection, *place, select).await {
-                        self.report_unknown_spellings(reason);
-                    }
+                // What holds for the empty value holds for all.
+                if let Some(reason) = connection.prepared().spellings.iter().find_map(|part| part.why_unknown(b"")) {
+                    self.report_unknown_spellings(reason);
                 }
                 connection.release();
             }
@@ -292,16 +285,22 @@ impl Loader for PostgresOrigin {
         if self.follower.is_some() && !self.takes_writes() {
             return KeySpelling::Canonical;
         }
-        let Some(types) = self.pool.key_types() else { return KeyType::guess_spelling(&self.pattern, key) };
-        let has_other_case = |char: char| !char.is_ascii() && (char.is_lowercase() || char.is_uppercase());
-        let canonical = self.pattern.respell(key, |place, part| {
-            if types[place] == KeyType::Citext && str::from_utf8(part).is_ok_and(|part| part.contains(has_other_case)) {
-                self.report_unknown_spellings("the database also ignores the case of letters outside ASCII");
-            }
-            types[place].canonical(part).map(Cow::into_owned)
-        });
-        let is_stored = types[0] == KeyType::Citext;
+        let Some(spellings) = self.pool.spellings() else { return KeyType::guess_spelling(&self.pattern, key) };
+        let canonical =
+            self.pattern.respell(key, |place, part| spellings[place].key_type.canonical(part).map(Cow::into_owned));
+        let is_stored = spellings[0].key_type == KeyType::Citext;
         canonical.map_or(KeySpelling::Canonical, |canonical| KeySpelling::Alias { canonical, is_stored })
+    }
+
+    fn has_unknown_spellings(&self, key: &Key) -> bool {
+        let Some(spellings) = self.pool.spellings().filter(|_| self.follower.is_none()) else { return false };
+        let parts = self.pattern.split(key.as_bytes()).unwrap_or_default();
+        let reason = spellings.iter().zip(parts).find_map(|(spelling, part)| spelling.why_unknown(&part));
+        reason.inspect(|reason| self.report_unknown_spellings(reason)).is_some()
+    }
+
+    fn tag_spellings(&self, tag: &[u8]) -> Vec<Vec<u8>> {
+        self.pattern.respell_tag(tag, KeyType::possible_spellings)
     }
 
     fn key_tags(&self) -> Option<Arc<dyn KeyTags>> {
@@ -435,7 +434,7 @@ async fn select_batch(
     keys: &[&Key],
 ) -> QueryResult<Vec<Option<KeyRows>>> {
     let key_type = select_many.key_types[0];
-    let is_folded = connection.prepared().spelled_as[0] == key_type;
+    let is_folded = connection.prepared().spellings[0].key_type == key_type;
     // A batch has the parsed keys, which may not stand for their other spellings.
     let parse = |key| key_type.parse(key).filter(|parsed| is_folded || **parsed == *key);
     let parsed: Vec<_> = keys.iter().map(|key| parse(key.as_bytes())).collect();

@@ -2,7 +2,7 @@
 
 use std::{
     sync::{
-        Arc, Weak,
+        Arc, Once, Weak,
         atomic::{AtomicBool, AtomicU64, Ordering},
     },
     time::Duration,
@@ -16,17 +16,17 @@ use tokio_postgres::{Client, Config, Error as PostgresError, error::Severity};
 
 use super::{
     connections::{CancelGuard, RawConnection, SharedConnections},
-    key_type::KeyType,
     pooler::is_direct_connection,
     quota::{Grant, Purpose, Share},
     role::ServerRole,
     servers::{CONNECT_TIME_MAX, Opened, PostgresServers},
+    spelling::PartSpelling,
     sqlstate,
     statement::{PrepareError, PreparedStatements, SqlStatements, is_read_only},
 };
 use crate::{
     ConfigError, root_cause,
-    sql::{KeyPattern, LEARN_PAUSE_FACTOR, LEARN_TIME_MAX, SPELLINGS_AGE_MAX},
+    sql::{KeyPattern, LEARN_PAUSE_FACTOR, LEARN_TIME_MAX, SPELLINGS_AGE_MAX, warn_of_unused_batch},
 };
 
 /// A connection idle for longer than this is pinged before use, because a write sent on a dead connection has an
@@ -43,9 +43,10 @@ pub(super) struct PostgresPoolState {
     servers: PostgresServers,
     sql: SqlStatements,
     pattern: Arc<KeyPattern>,
-    /// The types that decide the spellings of keys, as of the latest prepared statements.
-    key_types: Mutex<Option<Arc<[KeyType]>>>,
-    /// Held while a request asks the server for those types. It has the earliest time of the next attempt.
+    batch_warning: Once,
+    /// How keys may be spelled, as of the latest prepared statements.
+    spellings: Mutex<Option<Arc<[PartSpelling]>>>,
+    /// Held while a request asks the server for those spellings. It has the earliest time of the next attempt.
     learning: tokio::sync::Mutex<Option<Instant>>,
 }
 
@@ -79,7 +80,8 @@ impl PostgresPool {
             servers,
             sql,
             pattern,
-            key_types: Mutex::default(),
+            batch_warning: Once::new(),
+            spellings: Mutex::default(),
             learning: tokio::sync::Mutex::default(),
         });
         let mut users = state.shared.users.lock();
@@ -89,9 +91,9 @@ impl PostgresPool {
         Self(state)
     }
 
-    /// Returns the types that decide the spellings of keys, unless the server has never been reached.
-    pub(super) fn key_types(&self) -> Option<Arc<[KeyType]>> {
-        self.0.key_types.lock().clone()
+    /// Returns how each part of a key may be spelled, unless the server has never been reached.
+    pub(super) fn spellings(&self) -> Option<Arc<[PartSpelling]>> {
+        self.0.spellings.lock().clone()
     }
 
     pub(super) fn pattern(&self) -> &KeyPattern {
@@ -107,14 +109,14 @@ impl PostgresPool {
         self.0.shared.retire_from_before(time);
     }
 
-    /// Learns the [types of the keys](Self::key_types), unless it has lately. If that fails, the former ones stay.
+    /// Learns the [spellings of the keys](Self::spellings), unless it has lately. If that fails, the former ones stay.
     pub(super) async fn learn_key_type(&self) {
         let mut next_attempt = self.0.learning.lock().await;
         let started = Instant::now();
         if next_attempt.is_some_and(|next| started < next) {
             return;
         }
-        let were_known = self.key_types().is_some();
+        let were_known = self.spellings().is_some();
         let learn = async {
             // The load or the flush that follows reports the error.
             let Ok(mut connection) = self.acquire(Purpose::Load).await else { return false };
@@ -249,7 +251,10 @@ impl PostgresPoolState {
     }
 
     fn adopt(&self, raw: Arc<RawConnection>, prepared: PreparedStatements) -> PreparedConnection {
-        *self.key_types.lock() = Some(prepared.spelled_as.clone());
+        *self.spellings.lock() = Some(prepared.spellings.clone());
+        if let (Some(select_many), Some(reason)) = (&self.sql.select_many, prepared.batch_flaw) {
+            self.batch_warning.call_once(|| warn_of_unused_batch(select_many, reason));
+        }
         let prepared = Arc::new(prepared);
         raw.prepared.lock().insert(self.share.id, Arc::clone(&prepared));
         PreparedConnection { raw, prepared }

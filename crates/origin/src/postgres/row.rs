@@ -1,9 +1,47 @@
-//! The [row format](crate::SqlFormat::Row). The server builds the JSON, so that every column type works.
+//! The rows that `select` and `select_many` return. In the [row format](crate::SqlFormat::Row), the server builds the
+//! JSON, so that every column type works.
 
 use bytes::Bytes;
 use serde_json::{Deserializer, Value as Json};
+use tokio_postgres::{Client, Column, Statement, types::Type};
 
+use super::statement::{PrepareError, SqlStatements, prepare};
 pub(super) use crate::sql::unterminated;
+use crate::{
+    SqlFormat,
+    sql::{check_column_names, find_batch_flaw, has_extra_key_column},
+};
+
+/// What the columns of `select_many` say about its use.
+#[derive(Default)]
+pub(super) struct BatchColumns {
+    /// Set in the row format.
+    pub(super) row_key: Option<RowKey>,
+    /// Why the statement must not be used.
+    pub(super) flaw: Option<&'static str>,
+}
+
+/// Checks the columns of `select` if rows become JSON, and compares `select_many` with that statement.
+pub(super) async fn check_columns(client: &Client, sql: &SqlStatements) -> Result<BatchColumns, PrepareError> {
+    let mut select = None;
+    if sql.format != SqlFormat::Value {
+        let select = select.insert(prepare(client, "select", &sql.select, &[]).await?);
+        check_column_names(column_names(select)).map_err(PrepareError::Invalid)?;
+    }
+    let Some(many_sql) = &sql.select_many else { return Ok(BatchColumns::default()) };
+    let many = prepare(client, "select_many", many_sql, &[]).await?;
+    let key = many.columns().first();
+    let flaw = find_batch_flaw(&sql.select, many_sql, key.map_or("", Column::name));
+    let Some(select) = select else { return Ok(BatchColumns { row_key: None, flaw }) };
+    let is_extra = has_extra_key_column(&sql.select, &column_names(&select), &column_names(&many))
+        .map_err(PrepareError::Invalid)?;
+    let is_bytea = key.is_some_and(|key| *key.type_() == Type::BYTEA);
+    Ok(BatchColumns { row_key: Some(RowKey { is_extra, is_bytea }), flaw })
+}
+
+fn column_names(statement: &Statement) -> Vec<&str> {
+    statement.columns().iter().map(Column::name).collect()
+}
 
 /// Wraps a query so that it returns each row as one JSON column.
 pub(super) fn as_json(sql: &str) -> String {

@@ -13,26 +13,23 @@ use futures_util::{
 use larder_core::{Excerpt, Version};
 use tokio::time::Instant;
 use tokio_postgres::{
-    Client, Column, Error, Row, RowStream, Statement,
+    Client, Error, Row, RowStream, Statement,
     error::{Severity, SqlState},
     types::{Kind, ToSql, Type},
 };
 
 use super::{
     column_type::{BindParameter, ColumnType},
-    key_precision::{KeyPrecision, is_catalog_unreadable},
+    key_precision::KeyPrecision,
     key_type::KeyType,
     lock_wait,
     procedure::is_stale_inside,
     row::{self, RowKey},
-    spelling::{compared_parts, spelled_as},
+    spelling::{PartSpelling, SpelledStatements, find_spellings},
 };
 use crate::{
     ConfigError, SqlFormat,
-    sql::{
-        KeyParts, KeyPattern, Reads, WriteShape, check_column_names, has_extra_key_column, is_call, parameters_error,
-        uses_parameter,
-    },
+    sql::{KeyParts, KeyPattern, Reads, WriteShape, is_call, parameters_error, uses_parameter},
 };
 
 /// The SQL text of the configured statements.
@@ -60,12 +57,13 @@ pub(super) enum PrepareError {
 pub(super) struct PreparedStatements {
     pub(super) select: PreparedSelect,
     pub(super) select_many: Option<PreparedSelect>,
+    /// Why the configured `select_many` is left out, if it is.
+    pub(super) batch_flaw: Option<&'static str>,
     pub(super) upsert: Option<PreparedWrite>,
     pub(super) delete: Option<PreparedWrite>,
     pub(super) upsert_many: Option<PreparedWrite>,
-    /// The type that decides the spellings of each part of a key. It is plain text if the rule of the real type may not
-    /// hold.
-    pub(super) spelled_as: Arc<[KeyType]>,
+    /// One for each part of a key.
+    pub(super) spellings: Arc<[PartSpelling]>,
     /// How long the session lets a write wait for a lock.
     pub(super) lock_timeout: Duration,
     /// The parameters have the types that the schema gave them at this time, or later.
@@ -241,17 +239,17 @@ impl PreparedStatements {
     ) -> Result<Self, PrepareError> {
         let prepared_at = Instant::now();
         let selects = async {
-            let row_key = check_row_columns(client, sql).await?;
+            let batches = row::check_columns(client, sql).await?;
             let select =
                 PreparedSelect::new(client, "select", &sql.select, sql.format, pattern.len(), use_names).await?;
             let many = match &sql.select_many {
                 Some(many) => {
                     let prepared = PreparedSelect::new(client, "select_many", many, sql.format, 1, use_names).await?;
-                    Some(PreparedSelect { row_key, ..prepared })
+                    batches.flaw.is_none().then_some(PreparedSelect { row_key: batches.row_key, ..prepared })
                 }
                 None => None,
             };
-            Ok((select, many))
+            Ok((select, many, batches.flaw))
         };
         let upserts = async {
             let upsert = PreparedWrite::new(client, sql, WriteSignature::KeyAndValue, use_names).await?;
@@ -265,21 +263,16 @@ impl PreparedStatements {
             Ok((upsert, many))
         };
         let delete = PreparedWrite::new(client, sql, WriteSignature::Key, use_names);
-        let ((select, select_many), (mut upsert, mut upsert_many), delete) =
+        let ((select, select_many, batch_flaw), (mut upsert, mut upsert_many), delete) =
             try_join3(selects, upserts, delete).await?;
         let lock_timeout = match (&upsert, &delete) {
             (None, None) => Duration::MAX,
             _ => lock_wait::configured_timeout(client).await.map_err(PrepareError::Failed)?,
         };
         // These come last, because a refused lookup aborts the transaction that a pooler needs.
-        let mut types = select.key_types.clone();
-        for (place, select) in compared_parts(&sql.select, pattern) {
-            let sql = SqlStatements { select: select.into(), ..sql.clone() };
-            types[place] = match spelled_as(client, &sql, types[place], upsert.as_ref(), delete.as_ref()).await {
-                Err(error) if is_catalog_unreadable(&error) => KeyType::Column(ColumnType::Text),
-                spelled_as => spelled_as.map_err(PrepareError::Failed)?,
-            };
-        }
+        let statements = SpelledStatements { sql, upsert: upsert.as_ref(), delete: delete.as_ref() };
+        let spellings =
+            find_spellings(client, statements, pattern, &select.key_types).await.map_err(PrepareError::Failed)?;
         if let Some(upsert_sql) = &sql.upsert
             && select.key_types[0].may_have_precision()
         {
@@ -291,10 +284,11 @@ impl PreparedStatements {
         Ok(Self {
             select,
             select_many,
+            batch_flaw,
             upsert,
             delete,
             upsert_many,
-            spelled_as: types.into(),
+            spellings: spellings.into(),
             lock_timeout,
             prepared_at,
         })
@@ -338,7 +332,12 @@ impl PreparedStatements {
 const NAMES_TO_SKIP: [usize; 4] = [16, 128, 1_024, 4_096];
 
 /// Prepares a statement whose parameters have these types.
-async fn prepare(client: &Client, setting: &'static str, sql: &str, types: &[Type]) -> Result<Statement, PrepareError> {
+pub(super) async fn prepare(
+    client: &Client,
+    setting: &'static str,
+    sql: &str,
+    types: &[Type],
+) -> Result<Statement, PrepareError> {
     let error = match client.prepare_typed(sql, types).await {
         Ok(statement) => return Ok(statement),
         Err(error) => error,
@@ -400,23 +399,6 @@ fn element_type(sql_type: &Type, is_array: bool) -> Option<&Type> {
         Kind::Array(element) => Some(element),
         _ => None,
     }
-}
-
-/// If rows become JSON, checks the columns of `select`, and compares those of `select_many` with them.
-async fn check_row_columns(client: &Client, sql: &SqlStatements) -> Result<Option<RowKey>, PrepareError> {
-    fn names(statement: &Statement) -> Vec<&str> {
-        statement.columns().iter().map(Column::name).collect()
-    }
-    if sql.format == SqlFormat::Value {
-        return Ok(None);
-    }
-    let select = prepare(client, "select", &sql.select, &[]).await?;
-    check_column_names(names(&select)).map_err(PrepareError::Invalid)?;
-    let Some(many) = &sql.select_many else { return Ok(None) };
-    let many = prepare(client, "select_many", many, &[]).await?;
-    let is_extra = has_extra_key_column(&sql.select, &names(&select), &names(&many)).map_err(PrepareError::Invalid)?;
-    let is_bytea = many.columns().first().is_some_and(|key| *key.type_() == Type::BYTEA);
-    Ok(Some(RowKey { is_extra, is_bytea }))
 }
 
 impl PreparedSelect {

@@ -549,6 +549,10 @@ impl Store for RedisOrigin {
         Box::pin(self.write(update))
     }
 
+    fn applies_expiry(&self) -> bool {
+        self.writes_ttl
+    }
+
     fn update_batch_len_max(&self) -> usize {
         BATCH_LEN_MAX
     }

@@ -110,6 +110,19 @@ impl KeyPattern {
         has_changed.then(|| Key::new(self.join(&values)).ok())?
     }
 
+    /// Returns the tag of a part with each of the `spellings` of its value.
+    pub(crate) fn respell_tag(&self, tag: &[u8], spellings: fn(&[u8]) -> Vec<Vec<u8>>) -> Vec<Vec<u8>> {
+        let Some(value) = self.value_in_tag(tag) else { return Vec::new() };
+        let name = &tag[..tag.len() - value.len()];
+        spellings(value).into_iter().map(|value| [name, &value].concat()).collect()
+    }
+
+    /// Returns what follows the name in the tag of a part, or `None` if no key can have this tag.
+    pub(crate) fn value_in_tag<'tag>(&self, tag: &'tag [u8]) -> Option<&'tag [u8]> {
+        let value_of = |part: &Part| tag.strip_prefix(part.name.as_bytes())?.strip_prefix(b":");
+        self.parts.iter().find_map(value_of).filter(|_| !self.is_plain())
+    }
+
     /// Appends a part's name and value to a tag.
     fn extend_tag(&self, tag: &mut Vec<u8>, place: usize, value: &[u8]) {
         if !tag.is_empty() {
@@ -124,12 +137,6 @@ impl KeyPattern {
 impl KeyPattern {
     pub(crate) fn name(&self, place: usize) -> &str {
         &self.parts[place].name
-    }
-
-    /// Returns whether a key can have this tag.
-    pub(crate) fn has_tag(&self, tag: &[u8]) -> bool {
-        let is_of = |part: &Part| tag.strip_prefix(part.name.as_bytes()).is_some_and(|rest| rest.starts_with(b":"));
-        !self.is_plain() && self.parts.iter().any(is_of)
     }
 
     /// Returns a scope that covers all keys with the given parts, or `None` if there can be no such key.

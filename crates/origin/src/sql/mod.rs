@@ -1,5 +1,6 @@
 //! What the SQLite and PostgreSQL origins share.
 
+mod batch;
 mod column_names;
 #[cfg(feature = "postgres")]
 mod comparisons;
@@ -16,6 +17,7 @@ use larder_core::{Error, UpdateError};
 #[cfg(feature = "sqlite")]
 pub(crate) use self::parameters::{is_cast_to_integer, is_compared_with_expression};
 pub(crate) use self::{
+    batch::{find_batch_flaw, warn_of_unused_batch},
     column_names::check_column_names,
     key_pattern::KeyPattern,
     parameters::{counts_rows, focus_on_part, uses_parameter},
@@ -105,26 +107,18 @@ pub(crate) fn parameters_error(setting: &'static str, sql: &str, len: usize) -> 
     ConfigError::new(setting, format!("must take {expected}: {sql:?}"))
 }
 
-/// Given the column names of both statements in the row format, returns whether `select_many` has an extra one. Without
-/// one, `sql`, the text of `select`, must show that the first column is the key. Any other would mix up rows.
+/// Given the column names of both statements in the row format, returns whether `select_many` has an extra one. `sql` is
+/// the text of `select`.
 pub(crate) fn has_extra_key_column(sql: &str, select: &[&str], select_many: &[&str]) -> Result<bool, ConfigError> {
-    let starts_with_key =
-        find_key_column(sql).zip(select.first()).is_some_and(|(key, first)| key.eq_ignore_ascii_case(first));
     match select_many.strip_suffix(select) {
-        Some([]) if starts_with_key && reads_one_table(sql) => Ok(false),
+        Some([]) => Ok(false),
         Some([_]) => Ok(true),
-        _ => Err(ConfigError::new(
-            "select_many",
-            "must return the key, and then the same columns as select, as in SELECT id, *",
-        )),
+        _ => {
+            let example = find_key_column(sql).map(|key| format!(", as in SELECT {key}, *")).unwrap_or_default();
+            let message = format!("must return the key, and then the same columns as select{example}");
+            Err(ConfigError::new("select_many", message))
+        }
     }
-}
-
-/// With several tables, the first column may only share its name with the key's.
-fn reads_one_table(select: &str) -> bool {
-    let select = text::without_comments(select).to_ascii_lowercase();
-    let tables = select.split_whitespace().skip_while(|word| *word != "from").take_while(|word| *word != "where");
-    select.matches("select").count() == 1 && !tables.into_iter().any(|word| word == "join" || word.contains(','))
 }
 
 pub(crate) fn no_upsert_error() -> ConfigError {
@@ -147,7 +141,7 @@ pub(crate) fn warn_of_unknown_spellings(statement: &str, reason: &str) {
     tracing::warn!(
         statement,
         reason,
-        "several spellings of a key may match one row, and a write invalidates only its own: use one spelling"
+        "several spellings of a key may match one row, so a group that writes or listens caches it only with one_spelling"
     );
 }
 
@@ -193,21 +187,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn row_that_does_not_start_with_its_key_needs_an_extra_column() {
-        let judge = |key, many: &[&str]| {
-            has_extra_key_column(&format!("SELECT * FROM t WHERE {key} = $1"), &["id", "owner"], many).ok()
-        };
-        assert_eq!(judge("t.id", &["id", "owner"]), Some(false));
-        assert_eq!(judge("owner", &["id", "owner"]), None);
-        assert_eq!(judge("owner", &["owner", "id", "owner"]), Some(true));
-    }
-
-    #[test]
-    fn select_of_several_tables_needs_an_extra_key_column() {
-        for tables in ["p JOIN u ON u.p = p.id WHERE", "p, u WHERE u.p = p.id AND"] {
-            let select = format!("SELECT p.* FROM {tables} u.id = $1");
-            assert!(has_extra_key_column(&select, &["id"], &["id"]).is_err(), "{select}");
-            assert!(has_extra_key_column(&select, &["id"], &["id", "id"]).unwrap());
-        }
+    fn advice_for_a_batch_with_other_columns_names_the_column_of_the_key() {
+        let error = has_extra_key_column("SELECT * FROM t WHERE owner = $1", &["id", "owner"], &["id"]).unwrap_err();
+        assert!(error.message().ends_with("as in SELECT owner, *"), "{error}");
     }
 }

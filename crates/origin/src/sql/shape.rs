@@ -228,6 +228,16 @@ pub(super) fn as_strs(words: &[String]) -> Vec<&str> {
 /// Splits a statement into words in lower case, string constants and signs. Leaves out comments, plain casts, casts of
 /// the key, the quotes of names, and the tables before columns other than `excluded`. Parameters are spelled as `$1`.
 pub(super) fn tokenize(sql: &str) -> Vec<String> {
+    split_words(sql, |table, before| table == "excluded" || ["from", "into", "update"].contains(&before))
+}
+
+/// Like [`tokenize`], but a column keeps its table, as in `users.id`.
+pub(super) fn tokenize_with_tables(sql: &str) -> Vec<String> {
+    split_words(sql, |_, _| true)
+}
+
+/// `keeps_qualifier` gets what precedes a dot, and the word before that.
+fn split_words(sql: &str, keeps_qualifier: fn(&str, &str) -> bool) -> Vec<String> {
     let (mut words, mut rest) = (Vec::<String>::new(), sql.trim_start());
     while let Some(first) = rest.chars().next()
         && let Some((kind, piece_len)) = first_piece(rest)
@@ -257,8 +267,7 @@ pub(super) fn tokenize(sql: &str) -> Vec<String> {
         let Some(mut word) = word else { continue };
         if words.pop_if(|last| last == ".").is_some() {
             let qualifier = words.pop().unwrap_or_default();
-            if qualifier == "excluded" || words.last().is_some_and(|last| ["from", "into", "update"].contains(&&**last))
-            {
+            if keeps_qualifier(&qualifier, words.last().map_or("", String::as_str)) {
                 word = format!("{qualifier}.{word}");
             }
         }

@@ -132,12 +132,20 @@ impl KeyComparison {
         canonical.map(String::into_bytes)
     }
 
+    fn each_rule() -> [Self; 3] {
+        let rules = [(true, KeyCollation::Binary), (false, KeyCollation::NoCase), (false, KeyCollation::Rtrim)];
+        rules.map(|(is_numeric, collation)| Self { is_numeric, collation, unknown_rule: None })
+    }
+
+    /// Returns the canonical spellings that a part of a key has under any comparison.
+    pub(super) fn possible_spellings(part: &[u8]) -> Vec<Vec<u8>> {
+        Self::each_rule().into_iter().filter_map(|rule| rule.canonical(part)).collect()
+    }
+
     /// Returns what can be said about a key under any comparison.
     pub(super) fn guess_spelling(pattern: &KeyPattern, key: &Key) -> KeySpelling {
-        let rules = [(true, KeyCollation::Binary), (false, KeyCollation::NoCase), (false, KeyCollation::Rtrim)];
-        let rules = rules.map(|(is_numeric, collation)| Self { is_numeric, collation, unknown_rule: None });
         let respell = |rule: Self| pattern.respell(key, |_, part| rule.canonical(part));
-        let candidates = Vec::from_iter(rules.into_iter().filter_map(respell));
+        let candidates = Vec::from_iter(Self::each_rule().into_iter().filter_map(respell));
         if candidates.is_empty() { KeySpelling::Canonical } else { KeySpelling::Unknown(candidates) }
     }
 

@@ -20,10 +20,11 @@ use rusqlite::Connection;
 use tokio::time::{Instant, timeout};
 
 use self::{
+    key::KeyComparison,
     read_pool::{QueryError, SqliteReadPool, error_message},
     row::{column_bytes, read_value},
     select::SelectStatement,
-    statement::check_writes,
+    statement::{BatchPlan, check_writes},
     store::SqliteWriteContext,
 };
 use crate::{
@@ -104,6 +105,9 @@ impl SqliteConfig {
     /// Keys missing from the result are looked up with `select`, because the database may return a key in a different
     /// form, such as `42` for `042`. Keys that are not UTF-8 always use `select`. To match a blob column, use
     /// `CAST(asked.value AS BLOB)`.
+    ///
+    /// The statement is used only if its text shows that its first column is the key, and that it has all conditions of
+    /// `select`. Otherwise the origin logs a warning, and loads each key with `select`.
     #[must_use]
     pub fn select_many(mut self, statement: impl Into<String>) -> Self {
         self.select_many = Some(with_line_feeds(&statement.into()));
@@ -397,6 +401,14 @@ impl Loader for SqliteOrigin {
         self.select.unknown_spellings()
     }
 
+    fn has_unknown_spellings(&self, _: &Key) -> bool {
+        self.select.unknown_spellings().is_some()
+    }
+
+    fn tag_spellings(&self, tag: &[u8]) -> Vec<Vec<u8>> {
+        self.select.pattern.respell_tag(tag, KeyComparison::possible_spellings)
+    }
+
     fn key_tags(&self) -> Option<Arc<dyn KeyTags>> {
         let pattern = &self.select.pattern;
         (!pattern.is_plain()).then(|| pattern.clone() as _)
@@ -414,10 +426,7 @@ impl Loader for SqliteOrigin {
         Box::pin(async move {
             let value_len_max = requests.iter().map(|request| request.value_len_max).max().unwrap_or(0);
             let work = move |connection: &mut Connection| {
-                let found = match &select.config.select_many {
-                    Some(select_many) => select_batch(connection, &select, select_many, &requests)?,
-                    None => BatchRows::new([]),
-                };
+                let found = select_batch(connection, &select, &requests)?;
                 let resolve = |request: &LoadRequest| {
                     let rows = match found.get(request.key.as_bytes()) {
                         Some(rows) => rows,
@@ -434,13 +443,17 @@ impl Loader for SqliteOrigin {
     }
 }
 
-/// Runs `select_many` for the UTF-8 keys and returns the rows found.
+/// Runs `select_many`, if it is usable, for the UTF-8 keys and returns the rows found.
 fn select_batch<'requests>(
     connection: &Connection,
     select: &SelectStatement,
-    select_many: &str,
     requests: &'requests [LoadRequest],
 ) -> Result<BatchRows<'requests>, QueryError> {
+    let (Some(select_many), BatchPlan::Together { value_start }) =
+        (&select.config.select_many, select.inspection()?.batches)
+    else {
+        return Ok(BatchRows::new([]));
+    };
     let texts = requests.iter().filter_map(|request| str::from_utf8(request.key.as_bytes()).ok());
     let requested: HashSet<&str> = texts.collect();
     let mut found = BatchRows::new(requested.iter().map(|key| key.as_bytes()));
@@ -448,12 +461,11 @@ fn select_batch<'requests>(
         return Ok(found);
     }
     let keys: serde_json::Value = requested.into_iter().collect();
-    let first_column = select.inspection()?.has_extra_key_column.into();
     let mut statement = connection.prepare_cached(select_many)?;
     let mut rows = statement.query([keys.to_string()])?;
     while let Some(row) = rows.next().map_err(|error| QueryError::while_running(connection, select_many, error))? {
         if let Some(key) = column_bytes(connection, row.get_ref(0)?)? {
-            found.add(&key, read_value(connection, select.config.format, row, first_column)?);
+            found.add(&key, read_value(connection, select.config.format, row, value_start)?);
         }
     }
     Ok(found)

@@ -10,13 +10,13 @@ use super::{
     key::{KeyColumn, KeyComparison},
     read_pool::QueryError,
     row::read_value,
-    statement::{check_reads, parameter_number},
+    statement::{BatchPlan, check_reads, parameter_number},
 };
 use crate::{
     ConfigError, SqliteConfig,
     sql::{
         KeyPattern, KeyRows, Reads, RowCollector, counts_rows, focus_on_part, is_cast_to_integer,
-        warn_of_unknown_spellings,
+        warn_of_unknown_spellings, warn_of_unused_batch,
     },
 };
 
@@ -29,8 +29,7 @@ pub(super) struct SelectStatement {
 
 /// What depends on the schema.
 pub(super) struct Inspection {
-    /// Whether the value in a row of `select_many` starts at the second column.
-    pub(super) has_extra_key_column: bool,
+    pub(super) batches: BatchPlan,
     parts: Vec<PartUse>,
 }
 
@@ -85,7 +84,7 @@ impl SelectStatement {
         let failed = |error| config.open_error("reading", &error);
         // Only running a statement makes SQLite notice that another connection has changed the schema.
         connection.execute_batch("SELECT 1 FROM sqlite_schema WHERE false").map_err(failed)?;
-        let has_extra_key_column = check_reads(connection, config, pattern.len())?;
+        let batches = check_reads(connection, config, pattern.len())?;
         // A delete that the database rejects must not keep the loads from working.
         let delete = config.delete.as_deref().filter(|delete| connection.prepare(delete).is_ok());
         let detect = |place| {
@@ -99,7 +98,12 @@ impl SelectStatement {
             }
         };
         let parts = (0..pattern.len()).map(detect).collect::<rusqlite::Result<_>>().map_err(failed)?;
-        let inspection = Inspection { has_extra_key_column, parts };
+        let inspection = Inspection { batches, parts };
+        if let (BatchPlan::Flawed(reason), Some(select_many)) = (batches, &config.select_many)
+            && !self.inspection().is_ok_and(|former| former.batches == batches)
+        {
+            warn_of_unused_batch(select_many, reason);
+        }
         if let Some(reason) = inspection.unknown_spellings()
             && self.unknown_spellings() != Some(reason)
         {

@@ -7,19 +7,36 @@ use rusqlite::{Connection, Statement, types::ValueRef};
 use super::read_pool::error_message;
 use crate::{
     ConfigError, SqlFormat, SqliteConfig,
-    sql::{check_column_names, has_extra_key_column, parameters_error, uses_parameter},
+    sql::{check_column_names, find_batch_flaw, has_extra_key_column, parameters_error, uses_parameter},
 };
 
-/// Checks `select` and `select_many`. Returns whether the latter has a key column that is no part of the value.
-pub(super) fn check_reads(connection: &Connection, config: &SqliteConfig, parts: usize) -> Result<bool, ConfigError> {
+/// How several keys are loaded.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum BatchPlan {
+    /// There is no `select_many`.
+    OneByOne,
+    /// `select_many` must not be used, for this reason.
+    Flawed(&'static str),
+    /// The value in a row of `select_many` starts at this column.
+    Together { value_start: usize },
+}
+
+/// Checks `select` and `select_many`.
+pub(super) fn check_reads(
+    connection: &Connection,
+    config: &SqliteConfig,
+    parts: usize,
+) -> Result<BatchPlan, ConfigError> {
     let is_row = config.format != SqlFormat::Value;
     let check = |setting, sql, columns| check_read(connection, setting, sql, parts, (!is_row).then_some(columns));
     let select = check("select", &config.select, &["the value"][..])?;
     check_column_names(select.column_names())?;
-    let Some(many) = &config.select_many else { return Ok(false) };
-    let many = check("select_many", many, &["the key", "the value"][..])?;
+    let Some(many_sql) = &config.select_many else { return Ok(BatchPlan::OneByOne) };
+    let many = check("select_many", many_sql, &["the key", "the value"][..])?;
     let [select, many] = [&select, &many].map(|statement| Vec::from_iter(statement.column_names()));
-    if is_row { has_extra_key_column(&config.select, &select, &many) } else { Ok(true) }
+    let value_start = usize::from(!is_row || has_extra_key_column(&config.select, &select, &many)?);
+    let flaw = find_batch_flaw(&config.select, many_sql, many.first().unwrap_or(&""));
+    Ok(flaw.map_or(BatchPlan::Together { value_start }, BatchPlan::Flawed))
 }
 
 /// Checks that `sql` is a valid read-only statement that takes the key's `parts` and returns the expected number of columns.

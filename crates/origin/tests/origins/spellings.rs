@@ -1,8 +1,14 @@
 //! Keys that a database matches in several spellings, in a cluster of three nodes.
 
-use std::{sync::Arc, time::Duration};
+use std::{future::pending, sync::Arc, time::Duration};
 
-use larder_core::{Found, GroupConfig, Loader, Store, Value, internal::KeySpelling, peer::Condition};
+use futures_util::{FutureExt, future::BoxFuture};
+use larder_core::{
+    Found, GroupConfig, LoadError, Loader, Store, Value,
+    changes::{ChangeFeed, Changes},
+    internal::KeySpelling,
+    peer::Condition,
+};
 use larder_origin::{PostgresConfig, PostgresOrigin, SqliteConfig, SqliteOrigin};
 use larder_testkit::{log::LogCapture, servers::postgres::PostgresServer};
 
@@ -138,11 +144,12 @@ async fn sqlite_keys_stay_apart_if_delete_tells_them_apart() {
 #[tokio::test]
 #[ignore = "needs postgres"]
 async fn postgres_keys_stay_apart_if_delete_tells_them_apart() {
-    let (server, log) = (PostgresServer::start(), LogCapture::start());
+    let server = PostgresServer::start();
     server.admin().run(&format!("CREATE EXTENSION citext; {ADA}"));
     let config = PostgresConfig::new(server.url(), "SELECT v FROM t WHERE k::citext = $1").delete(DELETE);
     let origin = || PostgresOrigin::new(config.clone()).unwrap();
     assert_delete_keeps_its_spelling(&start(None, origin).await).await;
+    let log = LogCapture::start();
     assert!(origin().check().await.unwrap());
     assert_eq!(log.count("several spellings"), 1);
 }
@@ -355,5 +362,125 @@ fn sqlite_key_is_not_folded_for_an_expression_with_the_name_of_a_column() {
         let config = SqliteConfig::new(&database.url, format!("SELECT v FROM {source} WHERE k = $1"));
         let spelling = SqliteOrigin::open(config).unwrap().key_spelling(&key("Kim"));
         assert_eq!(matches!(spelling, KeySpelling::Alias { .. }), is_folded, "{source}");
+    }
+}
+
+/// The origin has a row that all `spellings` match, and whose value is `old`.
+async fn assert_writes_reach_all_spellings(nodes: &[TestNode], spellings: &[&str]) {
+    assert_all_read(nodes, spellings, Some("old")).await;
+    for name in spellings {
+        nodes[0].group.put(name, name.to_string().into(), None, Condition::Always, TIMEOUT).await.unwrap();
+        flush(nodes).await;
+        assert_all_read(nodes, spellings, Some(name)).await;
+    }
+    nodes[0].group.delete(spellings[0], Condition::Always, TIMEOUT).await.unwrap();
+    flush(nodes).await;
+    assert_all_read(nodes, spellings, None).await;
+}
+
+const UPDATE: &str = "UPDATE t SET v = $2 WHERE k = $1";
+
+/// Each way in which a put can reach the cache: through or behind, and with or without reading it back.
+const WRITE_MODES: [(Option<Duration>, bool); 4] =
+    [(None, true), (None, false), (Some(NEVER), true), (Some(NEVER), false)];
+
+#[tokio::test]
+#[ignore = "needs postgres"]
+async fn postgres_key_with_unknown_spellings_is_not_cached_beside_writes() {
+    let server = PostgresServer::start();
+    let admin = server.admin();
+    admin.run(CITEXT_AND_COLLATIONS);
+    admin.run("CREATE COLLATION unaccented (provider = icu, locale = 'und-u-ks-level1', deterministic = false)");
+    for (column, spellings, caches_ascii) in [
+        ("text COLLATE loose", ["émile", "e\u{301}mile"], true),
+        ("text COLLATE unaccented", ["émile", "emile"], false),
+        ("jsonb", [r#"{"a":1}"#, r#"{"a": 1}"#], false),
+    ] {
+        for (delay, reads_back) in WRITE_MODES {
+            admin.run(&format!("DROP TABLE IF EXISTS t; CREATE TABLE t (k {column} PRIMARY KEY, v text)"));
+            admin.run(&format!("INSERT INTO t VALUES ('{}', 'old'), ('7', 'ascii')", spellings[0]));
+            let config = PostgresConfig::new(server.url(), SELECT).upsert(UPDATE).delete(DELETE).read_back(reads_back);
+            let nodes = start(delay, || PostgresOrigin::new(config.clone()).unwrap()).await;
+            assert_writes_reach_all_spellings(&nodes, &spellings).await;
+            nodes[0].get("7").await;
+            assert_eq!(nodes[0].group.get("7", TIMEOUT).await.unwrap().is_cluster_hit(), caches_ascii, "{column}");
+            assert!(nodes.iter().any(|node| node.group.unknown_spellings().is_some()), "{column}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn sqlite_key_with_unknown_spellings_is_not_cached_beside_writes() {
+    for (delay, reads_back) in WRITE_MODES {
+        let database = Database::new("CREATE TABLE t (k TEXT PRIMARY KEY, v TEXT); INSERT INTO t VALUES ('a', 'old')");
+        let [select, update, delete] = [SELECT, UPDATE, DELETE].map(|sql| sql.replace("k = $1", "k = trim($1)"));
+        let config = SqliteConfig::new(&database.url, select).upsert(update).delete(delete).read_back(reads_back);
+        let nodes = start(delay, || SqliteOrigin::open(config.clone()).unwrap()).await;
+        assert_writes_reach_all_spellings(&nodes, &["a", " a"]).await;
+    }
+}
+
+#[tokio::test]
+#[ignore = "needs postgres"]
+async fn key_with_unknown_spellings_is_cached_without_a_feed_or_with_one_spelling() {
+    let server = PostgresServer::start();
+    server.admin().run("CREATE EXTENSION citext; CREATE TABLE t (k citext, v text)");
+    let config = PostgresConfig::new(server.url(), SELECT);
+    for (listens, has_one_spelling, is_cached) in [(false, false, true), (true, false, false), (true, true, true)] {
+        let settings = GroupConfig { has_one_spelling, negative_ttl: NEVER, ..GroupConfig::default() };
+        let origin = Arc::new(PostgresOrigin::new(config.clone()).unwrap());
+        let nodes = start_cluster(|node| node.open_group("g", settings.clone(), Some(origin.clone()))).await;
+        let feeds = nodes.iter().filter(|_| listens).map(|node| node.group.clone().follow_feed(Arc::new(SilentFeed)));
+        let mut feeds = Vec::from_iter(feeds.map(Box::pin));
+        assert!(feeds.iter_mut().all(|feed| feed.now_or_never().is_none()));
+        for (name, is_cached) in [("émile", is_cached), ("東京", true)] {
+            nodes[0].get(name).await;
+            assert_eq!(nodes[0].group.get(name, TIMEOUT).await.unwrap().is_cluster_hit(), is_cached, "{name}");
+        }
+        assert_eq!(nodes[0].group.unknown_spellings().is_some(), !has_one_spelling);
+    }
+}
+
+struct SilentFeed;
+
+impl ChangeFeed for SilentFeed {
+    fn listen(&self) -> BoxFuture<'_, Result<Changes, LoadError>> {
+        Box::pin(pending())
+    }
+}
+
+/// The origin has a row for the key `PART:1`, with the value `old`. `run` executes SQL.
+async fn assert_tag_covers_its_part_in_any_spelling<O: Loader>(origin: impl Fn() -> O, part: &str, run: impl Fn(&str)) {
+    let nodes = start_cluster(|node| node.open_group("g", GroupConfig::default(), Some(Arc::new(origin())))).await;
+    let name = format!("{part}:1");
+    assert_all_read(&nodes, &[&name], Some("old")).await;
+    run("UPDATE t SET v = 'new'");
+    nodes[0].group.invalidate_tags(&[format!("k:{part}")], TIMEOUT).await.unwrap();
+    assert_all_read(&nodes, &[&name], Some("new")).await;
+}
+
+const SELECT_PAGE: &str = "SELECT v FROM t WHERE k = $1 LIMIT $2";
+
+#[tokio::test]
+async fn sqlite_tag_covers_its_part_in_any_spelling() {
+    for (column, part) in [("INT", "007"), ("TEXT COLLATE NOCASE", "Ada")] {
+        let database =
+            Database::new(&format!("CREATE TABLE t (k {column}, v); INSERT INTO t VALUES ('{part}', 'old')"));
+        let origin = || SqliteOrigin::open(SqliteConfig::new(&database.url, SELECT_PAGE).key("{k}:{n}")).unwrap();
+        assert_tag_covers_its_part_in_any_spelling(origin, part, |sql| database.writer.execute_batch(sql).unwrap())
+            .await;
+    }
+}
+
+#[tokio::test]
+#[ignore = "needs postgres"]
+async fn postgres_tag_covers_its_part_in_any_spelling() {
+    let server = PostgresServer::start();
+    let admin = server.admin();
+    for (column, part) in [("uuid", UUIDS[1]), ("date", "2025-3-4"), ("numeric", "+01.50")] {
+        admin.run(&format!("DROP TABLE IF EXISTS t; CREATE TABLE t (k {column}, v text)"));
+        admin.run(&format!("INSERT INTO t VALUES ('{part}', 'old')"));
+        let origin = || PostgresOrigin::new(PostgresConfig::new(server.url(), SELECT_PAGE).key("{k}:{n}")).unwrap();
+        assert_tag_covers_its_part_in_any_spelling(origin, part, |sql| admin.run(sql)).await;
     }
 }

@@ -8,7 +8,7 @@ use larder_core::{
     },
 };
 use larder_origin::{PostgresConfig, PostgresOrigin, SqlFormat, SqliteConfig, SqliteOrigin};
-use larder_testkit::servers::postgres::PostgresServer;
+use larder_testkit::{log::LogCapture, servers::postgres::PostgresServer};
 
 use crate::{
     spellings::{NEVER, flush, start},
@@ -165,6 +165,51 @@ async fn postgres_batch_counts_rows_under_every_spelling() {
     let config = PostgresConfig::new(server.url(), SELECT_PERSON)
         .select_many("SELECT name, body FROM unnest($1::text[]) AS asked JOIN people ON lower(name) = lower(asked)");
     assert_batch_counts_rows_as_select_does(&PostgresOrigin::new(config).unwrap()).await;
+}
+
+/// Each profile's `id` is the other's `owner`, so a batch of both keys finds a row under each.
+const PROFILES: &str = "CREATE TABLE profiles (id int, owner int, is_public bool);
+    INSERT INTO profiles VALUES (1, 2, true), (2, 1, true), (3, 3, false)";
+const SELECT_PROFILE: &str = "SELECT * FROM profiles WHERE owner = $1 AND is_public";
+
+/// `is_in_keys` completes a condition on a column.
+async fn assert_mistaken_batches_serve_no_other_row<O: Loader>(is_in_keys: &str, open: impl AsyncFn(String) -> O) {
+    for mistaken in [
+        format!("SELECT id, * FROM profiles WHERE owner {is_in_keys} AND is_public"),
+        format!("SELECT id AS owner, * FROM profiles WHERE profiles.owner {is_in_keys} AND is_public"),
+        format!("SELECT id, * FROM profiles WHERE id {is_in_keys} AND is_public"),
+        format!("SELECT owner, * FROM profiles WHERE owner {is_in_keys}"),
+    ] {
+        let log = LogCapture::start();
+        let origin = open(mistaken.clone()).await;
+        let requests = Vec::from([1, 2, 3].map(|id| request(&key(id))));
+        for (request, loaded) in requests.clone().into_iter().zip(origin.load_many(requests).await.unwrap()) {
+            assert_eq!(loaded.unwrap(), origin.load(request).await.unwrap(), "{mistaken}");
+        }
+        assert_eq!(log.count("select_many is not used"), 1, "{mistaken}");
+    }
+}
+
+#[tokio::test]
+async fn sqlite_mistaken_batch_serves_no_other_row() {
+    let database = Database::new(PROFILES);
+    let config = SqliteConfig::new(&database.url, SELECT_PROFILE).format(SqlFormat::Row);
+    let open = async |many| SqliteOrigin::open(config.clone().select_many(many)).unwrap();
+    assert_mistaken_batches_serve_no_other_row("IN (SELECT value FROM json_each($1))", open).await;
+}
+
+#[tokio::test]
+#[ignore = "needs postgres"]
+async fn postgres_mistaken_batch_serves_no_other_row() {
+    let server = PostgresServer::start();
+    server.admin().run(PROFILES);
+    let config = PostgresConfig::new(server.url(), SELECT_PROFILE).format(SqlFormat::Row);
+    let open = async |many| {
+        let origin = PostgresOrigin::new(config.clone().select_many(many)).unwrap();
+        assert_eq!(origin.check().await, Ok(true));
+        origin
+    };
+    assert_mistaken_batches_serve_no_other_row("= ANY($1)", open).await;
 }
 
 pub(crate) fn verdict(result: &Result<(), UpdateError>) -> &'static str {

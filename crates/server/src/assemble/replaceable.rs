@@ -127,6 +127,14 @@ impl Loader for Replaceable<dyn Loader> {
         self.get().unknown_spellings()
     }
 
+    fn has_unknown_spellings(&self, key: &Key) -> bool {
+        self.get().has_unknown_spellings(key)
+    }
+
+    fn tag_spellings(&self, tag: &[u8]) -> Vec<Vec<u8>> {
+        self.get().tag_spellings(tag)
+    }
+
     fn learn_key_spellings(&self) -> BoxFuture<'_, ()> {
         Box::pin(async { self.get().learn_key_spellings().await })
     }
@@ -168,6 +176,10 @@ impl Store for Replaceable<dyn Store> {
 
     fn fences(&self) -> bool {
         self.get().fences()
+    }
+
+    fn applies_expiry(&self) -> bool {
+        self.get().applies_expiry()
     }
 
     fn reads_back(&self) -> bool {

@@ -11,6 +11,7 @@ use larder::cluster::{ETCD_ENDPOINTS_MAX, LEASE_TTL_MAX, LEASE_TTL_MIN, dns::Dns
 use larder_core::{
     GroupConfig, Ring,
     group::{Consistency, HOT_LEASE_MAX, LoadLock},
+    internal::RedisDel,
     lock::LOCK_TTL_MAX,
     membership::MEMBERS_MAX,
     store::Policy,
@@ -323,6 +324,12 @@ section! {
         ]), Default("none");
         /// With write-behind, how long changes to a key are coalesced before the newest is written.
         write_delay: Duration = up_to(HOUR), Default("1s");
+        /// What the Redis command `DEL` does if the group [writes to its origin](redis.md#groups-with-an-origin): remove
+        /// only the cached value, or delete the key at the origin.
+        redis_del: Option<RedisDel> = Choice(&[Keyword("invalidate", RedisDel::Invalidate), Keyword("delete", RedisDel::Delete)]), Optional("`DEL` invalidates, and then returns an error"), live;
+        /// Declares that all clients and notifications [spell each key in one way](../origins/sql.md#keys-and-their-spellings).
+        /// Otherwise a group that writes or listens does not cache a key whose other spellings Larder can't list.
+        one_spelling: bool = Boolean, Default("false"), live;
         /// How long HTTP clients and proxies may cache a value (`Cache-Control: max-age`), capped by its remaining TTL
         /// and by an HTTP origin's own limit. `"0s"` sends `no-cache`.
         downstream_max_age: Duration = up_to(YEAR), Default("0s"), live;
@@ -340,6 +347,7 @@ section! {
         origin: OriginConfig = OriginTable, Default("{ kind = \"none\" }");
         /// Whether the node [keeps the group's entries](../operating/deploys.md#warm-restarts) in `node.data_dir` through a
         /// clean stop. A single node can keep any group, and a static member those with neither an origin nor copies.
+        /// Filled values are kept only if a single node states `true`.
         warm_restart: Option<bool> = Boolean, Optional("`true` for a group without an origin, except for the proxy's pages"), live;
         /// How many nodes keep each value. With 2, a write is acknowledged once a second node has it in memory, so that
         /// it [survives a crash](../concepts/consistency.md#a-second-copy). That requires a group without an origin,
@@ -378,6 +386,8 @@ impl GroupSection {
             origin_concurrency: self.origin_concurrency,
             origin_budget: self.origin_budget,
             load_lock: self.load_lock,
+            has_one_spelling: self.one_spelling,
+            redis_del: self.redis_del,
             is_negative_ttl_set: self.negative_ttl.is_stated,
             keeps_copies: self.copies > 1,
             is_unsharded: !self.sharded,

@@ -278,7 +278,8 @@ section! {
         cert_file: Option<PathBuf> = FilePath { expected: "the path of a PEM file" }, Optional("no client certificate");
         /// A PEM file with the private key for `cert_file`.
         key_file: Option<PathBuf> = FilePath { expected: "the path of a PEM file" }, Optional("needed with `cert_file`");
-        /// Whether a put with a TTL of its own makes the key expire in Redis too. The group's `ttl` never does.
+        /// Whether a put with a TTL of its own makes the key expire in Redis too. The group's `ttl` never does. Redis
+        /// clients need this for `SET` with an expiry.
         write_ttl: bool = Boolean, Default("false");
     }
 }

@@ -209,7 +209,7 @@ impl Settings {
         Differences::collect(|found| Section::take_live(self, new, found))
     }
 
-    /// Returns a warning for each setting that is valid but has no effect, and so is probably a mistake.
+    /// Returns a warning for each setting that is valid but is probably a mistake.
     pub(crate) fn warnings(&self) -> Vec<String> {
         let exists = |pattern: &str| match pattern.strip_suffix('*') {
             Some(start) => self.groups.keys().any(|name| name.starts_with(start)),
@@ -226,6 +226,14 @@ impl Settings {
         for (name, group) in self.groups.iter().filter(|(_, group)| group.warm_restart == Some(true)) {
             if let Err(reason) = self.can_restart_warm(name, group) {
                 warnings.push(format!("groups.{name}.warm_restart has no effect {reason}"));
+            }
+        }
+        for (name, group) in self.groups.iter().filter(|(name, _)| self.redis.serves(name)) {
+            if group.write != WriteMode::None && group.redis_del.is_none() {
+                warnings.push(format!(
+                    "DEL returns an error in the group {name:?}, which writes to its origin: set groups.{name}.redis_del \
+                     to \"delete\" to delete there, or to \"invalidate\" to remove only the cached value"
+                ));
             }
         }
         let has_copies = |name: &String| self.groups.get(name).is_some_and(|group| group.copies > 1);

@@ -12,7 +12,10 @@ use larder_testkit::{
 };
 use tokio::time::sleep;
 
-use crate::cluster::{Cluster, TransportKind};
+use crate::{
+    cluster::{Cluster, TransportKind},
+    support::redis_client::{REDIS_PORT, RedisClient},
+};
 
 /// Far below the group's ttl, and enough for a busy machine.
 const PROPAGATION_TIMEOUT: Duration = Duration::from_secs(60);
@@ -73,6 +76,24 @@ async fn missed_changes_and_flushall_invalidate_but_keep_pending_writes() {
     run(&["FLUSHALL"]);
     wait_for_value(&cluster, None).await;
     assert_eq!(cluster[1].send(get_key("pending")).await.text(), "ours");
+}
+
+#[tokio::test]
+#[ignore = "needs redis"]
+async fn lock_of_a_redis_client_expires_and_is_released_at_the_origin() {
+    let server = RedisServer::start();
+    let node = Daemon::start(&format!(
+        "{FREE_PORTS}{REDIS_PORT}prefixes = ['app']\n[groups.app]\nwrite = 'through'\nredis_del = 'delete'\n\
+         origin = {{ kind = 'redis', url = '{}', write_ttl = true }}",
+        server.url()
+    ))
+    .await;
+    let mut client = RedisClient::connect(&node).await;
+    client.assert_replies(&[("SET app:lock a NX EX 600", "+OK"), ("SET app:lock b NX EX 600", "$-1")]).await;
+    let left: i64 = server.cli(&["TTL", "lock"]).trim().parse().unwrap();
+    assert!((1..=600).contains(&left), "{left}");
+    client.assert_replies(&[("GETDEL app:lock", "a"), ("GETDEL app:lock", "$-1"), ("DEL app:lock", ":0")]).await;
+    assert_eq!(server.cli(&["EXISTS", "lock"]).trim(), "0");
 }
 
 #[tokio::test]

@@ -92,7 +92,7 @@ impl GroupPaths {
         Self {
             server: Arc::new(GetServer::new(parts, &reads)),
             edits: Arc::new(EditPath::new(parts, &reads, &writes, &host.editors)),
-            flushes: Arc::new(FlushPath::new(parts, &invalidations)),
+            flushes: Arc::new(FlushPath::new(parts, &reads, &invalidations)),
             feed: Arc::new(FeedState::new(parts, &invalidations)),
             scanner: KeyScanner::new(parts),
             substitutes: Arc::new(Substitutes::new(parts, &reads, &ticket_calls)),
@@ -228,11 +228,11 @@ impl Group {
         self.0.parts.cache.has_origin()
     }
 
-    /// Returns why a write may leave other spellings of its key stale, if it may.
+    /// Returns why keys may have spellings that the group can't tell from other keys, unless its clients use only one.
     #[doc(hidden)]
     #[must_use]
     pub fn unknown_spellings(&self) -> Option<&'static str> {
-        self.0.parts.origin.get()?.loader().unknown_spellings()
+        self.0.parts.origin.get()?.loader().unknown_spellings().filter(|_| !self.config().has_one_spelling)
     }
 
     /// Returns whether a lost value can be made again, so that its loss is no error.
@@ -254,6 +254,13 @@ impl Group {
     #[must_use]
     pub fn writes_through(&self) -> bool {
         self.0.parts.origin.is_writable()
+    }
+
+    /// Returns whether the ttl of a put ends the key's life at the origin too. A flush could come after that time.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn writes_expiry_through(&self) -> bool {
+        self.0.parts.origin.get().is_some_and(crate::origin::Origin::applies_expiry)
     }
 
     /// Returns whether puts and deletes are journaled first and flushed to the origin later.

@@ -3,7 +3,7 @@
 use std::{any::Any, sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use futures_util::future::BoxFuture;
+use futures_util::future::{BoxFuture, join_all};
 
 use super::Group;
 use crate::{
@@ -14,7 +14,7 @@ use crate::{
             built_in::{Increment, SetTtl},
         },
         invalidation::KeyRemoval,
-        marks::{MARKS_AT_ONCE_MAX, marks_for_tags},
+        marks::MARKS_AT_ONCE_MAX,
         write::WriteOptions,
     },
     message::{Condition, PeerWrite, Settlement, WriteOp},
@@ -165,8 +165,10 @@ impl Group {
             let message = format!("{} tags in one request: the limit is {MARKS_AT_ONCE_MAX}", tags.len());
             return Err(Error::new(ErrorKind::Invalid, message));
         }
-        let marks = marks_for_tags(tags);
-        self.0.paths.invalidations.invalidate_marks(marks, timeout).await
+        let invalidations = &self.0.paths.invalidations;
+        let marks = invalidations.marks_for_tags(tags);
+        let parts = marks.chunks(MARKS_AT_ONCE_MAX).map(|marks| invalidations.invalidate_marks(marks.into(), timeout));
+        join_all(parts).await.into_iter().collect()
     }
 
     /// Invalidates every cached value of the group, on all nodes. The origin is not modified.
@@ -183,6 +185,7 @@ impl Group {
     /// Call this on every node, and keep it running until the node has shut down. Two nodes listen. After a period
     /// without a listener the whole group is invalidated, which requires the gRPC transport.
     pub async fn follow_feed(self, feed: Arc<dyn ChangeFeed>) -> ! {
+        self.0.parts.origin.note_feed();
         self.0.paths.feed.follow(feed).await
     }
 

@@ -11,7 +11,7 @@ mod courier;
 mod keys;
 pub(super) mod previous_release;
 
-use std::{future::pending, sync::Arc, time::Duration};
+use std::{collections::BTreeSet, future::pending, sync::Arc, time::Duration};
 
 use futures_util::future::{BoxFuture, join_all};
 use tokio::time::{Instant, sleep_until, timeout, timeout_at};
@@ -26,7 +26,8 @@ use super::{
     admission::GroupAdmission,
     cache::LocalCache,
     insight::RequestCounters,
-    marks::{GroupMarks, MARKS_AT_ONCE_MAX, marks_for_tags},
+    marks::{GroupMarks, MARKS_AT_ONCE_MAX},
+    origin_calls::OriginCalls,
     parts::GroupParts,
     read::ReadPath,
     write::WritePath,
@@ -76,6 +77,7 @@ pub(super) struct InvalidationPath {
     cache: Arc<LocalCache>,
     admission: Arc<GroupAdmission>,
     marks: Arc<GroupMarks>,
+    origin: Arc<OriginCalls>,
     counters: Arc<RequestCounters>,
     writes: Arc<WritePath>,
     pub(super) courier: Arc<InvalidationCourier>,
@@ -106,6 +108,7 @@ impl InvalidationPath {
             cache: parts.cache.clone(),
             admission: parts.admission.clone(),
             marks: parts.marks.clone(),
+            origin: parts.origin.clone(),
             counters: parts.counters.clone(),
             writes: writes.clone(),
             courier: Arc::new(InvalidationCourier::new(parts, KeyInvalidator::new(parts, reads, writes))),
@@ -142,6 +145,16 @@ impl InvalidationPath {
         join_all(deliveries).await.into_iter().try_for_each(|result| result.map(drop))
     }
 
+    /// Returns the distinct marks that `names` hash to, in all spellings in which keys may have those tags.
+    pub(super) fn marks_for_tags<T: AsRef<[u8]>>(&self, names: &[T]) -> Vec<Mark> {
+        let mut tags = BTreeSet::new();
+        for name in names.iter().map(AsRef::as_ref) {
+            tags.insert(Tag::of(name));
+            tags.extend(self.origin.tag_spellings(name).iter().map(|name| Tag::of(name)));
+        }
+        tags.into_iter().map(Mark::Tag).collect()
+    }
+
     pub(super) async fn invalidate_marks(&self, marks: Vec<Mark>, timeout: Duration) -> Result<(), Error> {
         if marks.is_empty() {
             return Ok(());
@@ -154,7 +167,7 @@ impl InvalidationPath {
     pub(super) fn queue_change(&self, changed: Changed) {
         let target = match changed {
             Changed::Key(key) => InvalidationTarget::Key(key),
-            Changed::Tag(tag) => InvalidationTarget::Marks(marks_for_tags(&[tag])),
+            Changed::Tag(tag) => InvalidationTarget::Marks(self.marks_for_tags(&[tag])),
             Changed::Everything => InvalidationTarget::Marks(vec![Mark::All]),
         };
         if self.cluster.can_broadcast_marks() {

@@ -48,12 +48,6 @@ pub const MARKS_AT_ONCE_MAX: usize = 1_000;
 /// How long to wait for a member's reply before retrying.
 const CALL_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Returns the distinct marks that `tags` hash to.
-pub(super) fn marks_for_tags<T: AsRef<[u8]>>(tags: &[T]) -> Vec<Mark> {
-    let tags: BTreeSet<Tag> = tags.iter().map(|tag| Tag::of(tag.as_ref())).collect();
-    tags.into_iter().map(Mark::Tag).collect()
-}
-
 /// Raises a group's invalidation marks, and exchanges them with peers. The marks themselves are in the store.
 pub(crate) struct GroupMarks {
     cluster: Arc<Cluster>,

@@ -113,7 +113,8 @@ impl ReadPath {
         }
     }
 
-    /// Gets a key whose value the caller could not decode. That happens to many keys at once, so their loads gather.
+    /// Gets a key whose value the caller could not decode, or that has just been flushed. That happens to many keys at once,
+    /// so their loads gather.
     pub(super) async fn get_again(self: &Arc<Self>, key: &[u8], deadline: Instant) -> Result<Answer, Error> {
         if let Some(answer) = self.get_now(key) {
             return Ok(answer);

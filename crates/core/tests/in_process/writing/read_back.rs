@@ -199,3 +199,18 @@ async fn version_of_a_flushed_put_stays_valid_if_the_origin_has_its_bytes() {
         assert_eq!(next.is_ok(), is_stored_as_put, "{text}: {next:?}");
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn flushed_put_keeps_its_ttl_and_its_tags() {
+    let ttl = Duration::from_secs(7);
+    for (put_ttl, tags) in [(Some(ttl), &[][..]), (None, &["put"]), (Some(ttl), &["put"])] {
+        let (cluster, disk) = start_behind(true);
+        let group = &cluster.groups[0];
+        group.put("k", described("fig", "text/plain", tags), put_ttl, Condition::Always, TIMEOUT).await.unwrap();
+        disk.flush().await.unwrap();
+        sleep(Duration::from_secs(2)).await;
+        let answer = group.get("k", TIMEOUT).await.unwrap();
+        assert_eq!(answer.value, Some(described("FIG", "text/plain", tags)));
+        assert_eq!(answer.ttl_left <= Some(Duration::from_secs(5)), put_ttl.is_some(), "{:?}", answer.ttl_left);
+    }
+}

@@ -263,7 +263,7 @@ impl PostgresChanges {
         }
         for change in &changes {
             if let Changed::Tag(tag) = change
-                && !self.pattern.has_tag(tag)
+                && self.pattern.value_in_tag(tag).is_none()
             {
                 *self.stray_tag.lock() = Some((Excerpt(String::from_utf8_lossy(tag)).to_string(), Instant::now()));
             }

@@ -95,11 +95,13 @@ async fn trigger_reports_external_row_changes() {
     for id in ["1", "2", "1", "3", "2"] {
         assert_eq!(next(&mut changes).await, Ok(Changed::Key(key(id))));
     }
-    // The trigger skips Larder's own writes, which are already cached.
+    // Another group may have cached the row that Larder writes.
     admin.run("SET application_name = 'larder'");
     admin.run("INSERT INTO users VALUES (4, 'd')");
     admin.run("DELETE FROM teams WHERE name = 'a'");
-    assert_eq!(next(&mut changes).await, Ok(Changed::Key(key("3"))));
+    for id in ["4", "3"] {
+        assert_eq!(next(&mut changes).await, Ok(Changed::Key(key(id))));
+    }
     // Logical replication applies its changes in this role.
     admin.run("RESET application_name; SET session_replication_role = replica");
     admin.run("INSERT INTO users VALUES (5, 'd')");

@@ -79,9 +79,9 @@ async fn keys_may_be_dates_timestamps_decimals_addresses_and_labels() {
             let alias = KeySpelling::Alias { canonical: key(keys[0]), is_stored: false };
             assert_eq!(origin.key_spelling(&key(name)), if *name == keys[0] { KeySpelling::Canonical } else { alias });
         }
-        // Only the batch can find anything here.
+        // Only the batch returns the column.
         for (format, expected) in [(SqlFormat::Value, "v"), (SqlFormat::Row, r#"{"v":"v"}"#)] {
-            let config = PostgresConfig::new(&url, "SELECT v FROM t WHERE k = $1 AND false").format(format);
+            let config = PostgresConfig::new(&url, "SELECT 'alone' AS v FROM t WHERE k = $1").format(format);
             let origin = PostgresOrigin::new(config.select_many("SELECT k, v FROM t WHERE k = ANY($1)")).unwrap();
             let found = load_many(&origin, &[spellings[spellings.len() - 1], missing]).await;
             assert!(

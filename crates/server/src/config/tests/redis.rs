@@ -59,3 +59,16 @@ fn each_mistake_in_the_redis_table_is_reported_once() {
     );
     assert!(error_text("redis.cluster_listen = '0.0.0.0:6380'").contains("0.0.0.0:6380 is not a loopback address"));
 }
+
+#[test]
+fn group_that_writes_is_warned_of_until_it_says_what_del_does() {
+    let is_warned_of = |prefixes: &str, settings: &str| {
+        let text = format!(
+            "redis.prefixes = {prefixes}\n[groups.a]\norigin = {{ kind = 'directory', path = '.' }}\n{settings}"
+        );
+        with_port(&text).unwrap().warnings().iter().any(|warning| warning.contains("groups.a.redis_del"))
+    };
+    assert!(is_warned_of("['a']", "write = 'through'"));
+    assert!(!is_warned_of("['a']", "write = 'through'\nredis_del = 'invalidate'"));
+    assert!(!is_warned_of("['a']", "") && !is_warned_of("[]", "write = 'through'"));
+}
