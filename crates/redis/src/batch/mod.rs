@@ -9,6 +9,7 @@
 
 mod budget;
 mod calls;
+mod origin;
 mod owners;
 mod write;
 

@@ -1,7 +1,7 @@
 //! Runs the steps of one key. Reads use the value that a get has returned. Writes run in a batch on the key's owner. A
 //! write runs alone, as a put or an edit, if it has to wait for other writes or for an origin, or is large.
 
-use std::{sync::Arc, time::Duration};
+use std::sync::Arc;
 
 use larder_core::{
     Answer, ErrorKind, Group, Peer,
@@ -10,9 +10,8 @@ use larder_core::{
 };
 use smallvec::SmallVec;
 
-use super::{Budget, KeySteps, Step, fail, origin_error};
+use super::{Budget, KeySteps, Step, fail, origin::check_expiry, origin_error};
 use crate::{
-    commands::WithOrigin,
     editor::{self, Edit, EditReplies},
     key::{KeyContext, Target},
     transit::wait_for_room,
@@ -139,7 +138,7 @@ impl StepRunner<'_> {
                 step.reply = match (self.budget.check(), step.put) {
                     (Err(error), _) => Reply::Error(error),
                     (_, Some(condition)) => self.put(group, step, condition).await.into(),
-                    (_, None) => Box::pin(self.apply_to_copy(group, step)).await.into(),
+                    (_, None) => Box::pin(self.apply_with_origin(group, step)).await.into(),
                 };
                 self.budget.spend(step.reply.cost());
             }
@@ -196,8 +195,8 @@ impl StepRunner<'_> {
             // The expiry is in the past.
             return Box::pin(self.put_expired(group, step)).await;
         };
-        // Some origins delete a value when the ttl of its put ends.
-        let ttl = draft.ttl().filter(|_| !group.writes_through() && !group.writes_behind());
+        let ttl = draft.ttl();
+        check_expiry(group, ttl)?;
         match group.put(&step.key, value, ttl, condition, group.default_timeout()).await {
             Ok(_) => Ok(reply),
             // The draft has a value by now, so this gives the reply for an existing key.
@@ -215,29 +214,7 @@ impl StepRunner<'_> {
         Ok(edit.send(group, &step.key).await?.next_reply())
     }
 
-    /// Runs a step in a group with an origin. If it removes the value or shortens its life, the key is invalidated.
-    async fn apply_to_copy(&self, group: &Group, step: &Step<'_>) -> Result {
-        let timeout = group.default_timeout();
-        let answer = match step.command.with_origin {
-            WithOrigin::Load => Some(group.get(&step.key, timeout).await?),
-            // If the owner doesn't say what it has, the key is invalidated, which retries and reports a failure.
-            WithOrigin::Peek => group.peek(&step.key, timeout).await.unwrap_or_default(),
-            WithOrigin::Put | WithOrigin::Refuse => {
-                return Err(origin_error("SET with XX, GET or KEEPTTL", group.name()));
-            }
-        };
-        let (value, ttl) = answer.map_or((None, None), |answer| (answer.value, answer.ttl_left));
-        let is_known_missing = value.is_none() && step.command.name == "getex";
-        let mut draft = Draft::new(value, ttl);
-        let reply = self.apply(step, &mut draft)?;
-        let is_shortened = draft.ttl().unwrap_or(Duration::MAX) < ttl.unwrap_or(Duration::MAX);
-        if step.writes() && !is_known_missing && (draft.value().is_none() || is_shortened) {
-            group.invalidate(&step.key, timeout).await?;
-        }
-        Ok(reply)
-    }
-
-    fn apply(&self, step: &Step<'_>, draft: &mut Draft) -> Result {
+    pub(super) fn apply(&self, step: &Step<'_>, draft: &mut Draft) -> Result {
         Target::new(draft, self.context, self.wall_ms).apply(step.command, step.args)
     }
 }

@@ -1,5 +1,8 @@
 //! Groups with an origin.
 
+use futures_util::future::join_all;
+use larder_core::internal::RedisDel;
+
 use super::*;
 
 #[tokio::test(start_paused = true)]
@@ -18,25 +21,76 @@ async fn gets_load_and_sets_follow_the_write_mode() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn removals_only_invalidate() {
+async fn removals_invalidate_and_fail_if_the_origin_was_meant() {
     let cluster = Cluster::new().await;
     let mut client = cluster.connect(0);
-    for command in
-        ["DEL #", "UNLINK #", "GETDEL #", "EXPIRE # 0", "PEXPIREAT # 1", "EXPIRE # 9", "GETEX # EX 9", "FLUSHALL"]
-    {
-        assert_eq!(client.ask("SET users:1 old").await, "OK");
-        cluster.table.set("1", "new");
-        assert_eq!(client.ask("GET users:1").await, "old");
-        client.ask(&command.replace('#', "users:1")).await;
-        assert_eq!(cluster.connect(1).ask("GET users:1").await, "new", "{command}");
+    for (command, in_read_only_group, in_writing_group) in [
+        ("DEL #", None, Some("redis_del")),
+        ("UNLINK #", None, Some("redis_del")),
+        ("GETDEL #", Some("GET and DEL"), Some("redis_del")),
+        ("EXPIRE # 0", None, Some("SET with EX")),
+        ("PEXPIREAT # 1", None, Some("SET with EX")),
+        ("EXPIRE # 9", None, Some("SET with EX")),
+        ("GETEX # EX 9", None, Some("SET with EX")),
+        ("FLUSHALL", None, None),
+    ] {
+        for (key, advice) in [("reports:1", in_read_only_group), ("users:1", in_writing_group)] {
+            cluster.table.set("1", "old");
+            assert_eq!(client.ask(&format!("FLUSHALL; GET {key}")).await, "OK; old");
+            cluster.table.set("1", "new");
+            let reply = client.ask(&command.replace('#', key)).await;
+            assert!(advice.map_or(!reply.contains("ERR"), |advice| reply.contains(advice)), "{command} {key}: {reply}");
+            assert_eq!(cluster.connect(1).ask(&format!("GET {key}")).await, "new", "{command} {key}");
+        }
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_origin_gets_no_expiry() {
+async fn set_is_refused_if_the_origin_would_keep_the_key_past_its_expiry() {
     let cluster = Cluster::new().await;
-    let replies = cluster.connect(0).ask("SET users:1 ada EX 5; DEL users:1; TTL users:1").await;
-    assert_eq!(replies, "OK; 1; -1");
+    let mut client = cluster.connect(0);
+    for command in ["SET users:1 ada EX 5", "SET users:1 ada NX PX 5000", "SETEX users:1 5 ada"] {
+        client.assert_fails(command, "write_ttl").await;
+    }
+    assert_eq!(cluster.table.row("1"), None);
+}
+
+async fn cluster_with(redis_del: RedisDel) -> Cluster {
+    let cluster = Cluster::new().await;
+    for server in &cluster.servers {
+        server.0.node.group("users").unwrap().update_config(|config| config.redis_del = Some(redis_del)).unwrap();
+    }
+    cluster
+}
+
+#[tokio::test(start_paused = true)]
+async fn del_can_be_set_to_invalidate() {
+    let cluster = cluster_with(RedisDel::Invalidate).await;
+    let mut client = cluster.connect(0);
+    assert_eq!(client.ask("SET users:1 ada; DEL users:1; DEL users:1; GET users:1").await, "OK; 1; 0; ada");
+    client.assert_fails("GETDEL users:1", "redis_del").await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn del_can_be_set_to_delete_at_the_origin() {
+    let cluster = cluster_with(RedisDel::Delete).await;
+    let mut client = cluster.connect(0);
+    assert_eq!(client.ask("GET users:2").await, "nil");
+    ["1", "2"].into_iter().for_each(|key| cluster.table.set(key, "row"));
+    assert_eq!(client.ask("DEL users:1 users:2 users:3; DEL users:1").await, "1; 0");
+    assert_eq!(["1", "2"].map(|key| cluster.table.row(key)), [None, None]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_one_of_concurrent_removals_gets_the_key() {
+    let cluster = cluster_with(RedisDel::Delete).await;
+    for (command, expected) in [("GETDEL users:1", ["nil", "nil", "token"]), ("DEL users:1", ["0", "0", "1"])] {
+        assert_eq!(cluster.connect(0).ask("SET users:1 token").await, "OK");
+        let mut replies = join_all((0..3).map(async |node| cluster.connect(node).ask(command).await)).await;
+        replies.sort();
+        assert_eq!(replies, expected);
+        assert_eq!(cluster.table.row("1"), None);
+    }
 }
 
 #[tokio::test(start_paused = true)]
