@@ -63,13 +63,17 @@ pub enum SqlFormat {
     Rows,
 }
 
-/// Returns the part of an origin's definition that comes from its statements.
+/// Returns the part of an origin's definition that comes from its statements. A `select_many` that is not used is left
+/// out, so that no value is taken over from a release that has used it.
 pub(crate) fn define_reads(kind: &str, select: &str, select_many: Option<&str>, format: SqlFormat) -> Definition {
     let format = match format {
         SqlFormat::Value => "value",
         SqlFormat::Row => "row",
         SqlFormat::Rows => "rows",
     };
+    // The name of the first column matters only after a `*`, where the schema decides it.
+    let key_column = find_key_column(select).unwrap_or_default();
+    let select_many = select_many.filter(|many| find_batch_flaw(select, many, &key_column).is_none());
     Definition::of(kind).with("select", [select]).with("select_many", select_many).with("format", [format])
 }
 

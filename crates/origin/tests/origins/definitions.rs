@@ -50,6 +50,16 @@ async fn postgres_definition_has_the_query_and_session_without_the_host_and_pass
     assert_only_two_alike(configs.map(|config| PostgresOrigin::new(config).unwrap()));
 }
 
+/// Version 0.2.0 has used such a statement, and so may have cached other keys' rows.
+#[tokio::test]
+async fn batch_statement_that_is_not_used_is_no_part_of_the_definition() {
+    let config = PostgresConfig::new("host=db", "SELECT name FROM users WHERE login = $1");
+    let with_first =
+        |column| config.clone().select_many(format!("SELECT {column}, name FROM users WHERE login = ANY($1)"));
+    let configs = [config.clone(), with_first("id"), with_first("login")];
+    assert_only_two_alike(configs.map(|config| PostgresOrigin::new(config).unwrap()));
+}
+
 #[tokio::test]
 async fn redis_and_object_definitions_have_the_place_of_their_keys() {
     let configs = [
@@ -142,12 +152,13 @@ async fn objects_belong_to_their_endpoint_and_credentials() {
 
 #[tokio::test]
 async fn line_ends_change_a_query_only_inside_quotes() {
+    let for_many = |select: &str| select.replace("SELECT", "SELECT k,").replace("$1", "ANY($1)");
     let definition = |select: &str| {
-        let config = PostgresConfig::new("postgres://127.0.0.1/shop", select).select_many(select);
+        let config = PostgresConfig::new("postgres://127.0.0.1/shop", select).select_many(for_many(select));
         PostgresOrigin::new(config).unwrap().definition().unwrap()
     };
     let select = "SELECT a -- it's\n/* b\n */ FROM t\nWHERE k = $1; -- c\n";
-    let expected = format!("postgres\0select={select}\0select_many={select}\0format=value\0database=shop");
+    let expected = format!("postgres\0select={select}\0select_many={}\0format=value\0database=shop", for_many(select));
     for line_end in ["\n", "\r\n", "\r"] {
         assert_eq!(definition(&select.replace('\n', line_end)), expected, "{line_end:?}");
     }

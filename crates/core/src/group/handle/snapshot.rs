@@ -196,7 +196,9 @@ impl<'a> ThawingGroup<'a> {
         // An expiry from before the start of this node's clock would pass for a later one.
         let is_live = self.is_downtime_known && now.moment < keep_until && fresh_until != Moment::default();
         let is_too_large = value.as_ref().is_some_and(|value| value.len() > cache.settings().value_len_max());
-        if expiry_ms.is_some() && !is_live || is_too_large || has_record(self.group, key) {
+        let may_miss_changes =
+            cache.has_origin() && Key::copy_from(key).is_ok_and(|key| self.group.0.parts.origin.may_miss_changes(&key));
+        if expiry_ms.is_some() && !is_live || is_too_large || may_miss_changes || has_record(self.group, key) {
             return false;
         }
         let slot = Slot::of(cache.peer_name(), key);

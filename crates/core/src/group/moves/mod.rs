@@ -294,6 +294,10 @@ impl GroupMoves {
         if self.journal.newest_version(key).is_some_and(|newest| newest > *version) {
             return false;
         }
+        // The sender may have other settings, or run a release that has cached such keys (G9).
+        if self.origin.may_miss_changes(key) {
+            return false;
+        }
         let fresh_until = match ttl_left {
             Some(left) => as_of.before(*stale_for) + *left,
             None => self.cache.adopted_expiry(as_of),

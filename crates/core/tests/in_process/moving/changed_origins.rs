@@ -1,7 +1,7 @@
 //! Cached values move only between nodes whose origins load the same values (H2).
 
 use futures_util::future::BoxFuture;
-use larder_core::{LoadError, LoadRequest, Loaded, MemberState};
+use larder_core::{Key, LoadError, LoadRequest, Loaded, MemberState, testing::fake_store::FakeStore};
 use tokio::time::sleep;
 
 use super::handoff::start_with_joiner;
@@ -18,10 +18,15 @@ struct OriginTraits {
     definition: Option<&'static str>,
     address: Option<&'static str>,
     distrusts_previous_release: bool,
+    has_unknown_spellings: bool,
 }
 
-const CURRENT: OriginTraits =
-    OriginTraits { definition: Some("id, name, plan"), address: Some("live:80"), distrusts_previous_release: false };
+const CURRENT: OriginTraits = OriginTraits {
+    definition: Some("id, name, plan"),
+    address: Some("live:80"),
+    distrusts_previous_release: false,
+    has_unknown_spellings: false,
+};
 
 impl Loader for DefinedOrigin {
     fn load(&self, _: LoadRequest) -> BoxFuture<'_, Result<Loaded, LoadError>> {
@@ -36,6 +41,10 @@ impl Loader for DefinedOrigin {
         self.traits.address
     }
 
+    fn has_unknown_spellings(&self, _: &Key) -> bool {
+        self.traits.has_unknown_spellings
+    }
+
     fn accepts_from_previous_release(&self, _: &Value, _: Duration, was_put: bool) -> bool {
         assert!(!was_put);
         !self.traits.distrusts_previous_release
@@ -47,7 +56,7 @@ async fn assert_loaded_by(expected: &str, old: OriginTraits, new: OriginTraits) 
     let cluster = Cluster::with_groups(&FakeNetwork::with_claims(), 2, FakeOrigin::new(1), |node| {
         let traits = if &**node.name() == "n0" { old } else { new };
         let origin = DefinedOrigin { node: node.name().clone(), traits };
-        node.open_group("g", GroupConfig::default(), Some(Arc::new(origin)))
+        node.open_group_through("g", GroupConfig::default(), Arc::new(origin), Arc::new(FakeStore::new(1)))
     });
     let keys = Vec::from_iter((0..40).map(|number| format!("k{number}")).filter(|key| cluster.owner(key) == 1));
     let cluster = start_with_joiner(cluster).await;
@@ -68,6 +77,7 @@ async fn joiner_takes_over_no_value_that_its_origin_would_not_have_loaded() {
     assert_loaded_by("n0", OriginTraits { definition: None, ..CURRENT }, CURRENT).await;
     assert_loaded_by("n1", OriginTraits { definition: Some("id, name"), ..CURRENT }, CURRENT).await;
     assert_loaded_by("n1", OriginTraits { address: Some("staging:80"), ..CURRENT }, CURRENT).await;
+    assert_loaded_by("n1", CURRENT, OriginTraits { has_unknown_spellings: true, ..CURRENT }).await;
 }
 
 #[tokio::test(start_paused = true)]
