@@ -248,14 +248,20 @@ impl OriginCalls {
         }
     }
 
-    /// Reads `key` from the origin, bypassing the cache. The request runs to completion even if this future is dropped.
+    /// Reads `key` from the origin, bypassing the cache. Waits out the origin's pauses until `deadline`.
     pub(super) async fn read_uncached(self: &Arc<Self>, key: &Key, deadline: Instant) -> Result<OriginValue, Error> {
+        let Some(origin) = self.get() else { return Err(unreachable_error("the group has no origin")) };
+        origin.outlast_pauses(deadline, || self.read_once(key, deadline)).await
+    }
+
+    /// Makes one attempt to read `key`. The request runs to completion even if this future is dropped.
+    pub(super) async fn read_once(self: &Arc<Self>, key: &Key, deadline: Instant) -> Result<OriginValue, Error> {
         let permit = self.acquire_load_permit(self.check_breaker(key)?, deadline).await?;
         let (this, key) = (self.clone(), key.clone());
         let span = SpanHandle::current();
         let load = async move { within(span.as_ref(), pin!(this.load(permit, &key))).await };
         let request = tokio::spawn(load.in_current_span());
-        request.await.map_err(|_| wait_error(WaitError::LeaderLost))?.map_err(Error::without_origin_backoff)
+        request.await.map_err(|_| wait_error(WaitError::LeaderLost))?
     }
 
     /// Returns the operation that makes the cache agree with an origin that has applied `write`.

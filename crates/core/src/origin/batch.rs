@@ -8,7 +8,7 @@ use std::ops::Range;
 
 use tokio::time::Instant;
 
-use super::{LoadContext, Origin, OriginCall, OriginValue, RunningLoad, request, validate_loaded};
+use super::{LoadContext, Origin, OriginCall, OriginValue, RunningLoad, asks_for_pause, request, validate_loaded};
 use crate::{Error, Key, LoadError, Loaded, support::Halves};
 
 /// After this many batch requests have failed in a row, a single key must load before the next one is sent.
@@ -221,8 +221,4 @@ impl<'a, D: FnMut(usize, Result<OriginValue, Error>)> BatchLoad<'a, D> {
         }
         places
     }
-}
-
-fn asks_for_pause(error: &Error) -> bool {
-    !error.is_about_one_key() && error.origin_backoff().is_some()
 }

@@ -3,7 +3,8 @@
 //! - A key that fails repeatedly gets an exponential backoff.
 //! - If nothing succeeds for long enough, the origin is considered unavailable for the keys that the [`FailureStreak`]
 //!   covers. Of those, only occasional probes are let through until a load succeeds.
-//! - If the origin sends a [retry hint](Error::retry_after), no load, write or flush is sent until then.
+//! - If the origin asks for a [pause](OriginPause), no load, write or flush is sent until its end. Such a refusal
+//!   counts neither against its key nor towards an outage, because the refused requests are repeated.
 //!
 //! A response about a single key, such as "not found" or an oversized value, shows that the origin is up.
 //!
@@ -20,7 +21,10 @@ use std::{
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use super::streak::FailureStreak;
+use super::{
+    pause::{OriginPause, asks_for_pause},
+    streak::FailureStreak,
+};
 use crate::{Error, ErrorKind, Excerpt, Key, support::RandomState};
 
 /// Failures of a key within this time of the first count as one, so that a transient error does not trigger a backoff
@@ -43,10 +47,6 @@ const PROBE_BACKOFF_MAX: Duration = Duration::from_secs(2);
 
 /// An outage is forgotten if no load arrives for this long after a probe was due.
 const OUTAGE_EXPIRY: Duration = Duration::from_secs(5);
-
-/// The cap on an origin's retry hint. Some origins request an hour for a one-minute restart, which would block all
-/// loads for that long.
-const RETRY_AFTER_MAX: Duration = Duration::from_secs(60);
 
 pub(super) struct CircuitBreaker {
     /// True if nothing has failed recently, which lets most loads skip the lock.
@@ -71,8 +71,8 @@ struct BreakerState {
     /// The current run of failures. It lasts as long as any outage that it has started.
     streak: Option<FailureStreak>,
     outage: Option<OriginOutage>,
-    /// When the origin's retry hint expires, and the error that carried the hint.
-    cooldown: Option<(Instant, Error)>,
+    /// The latest pause, which may be over.
+    pause: Option<OriginPause>,
     /// When this state can be cleared, unless another load fails.
     healthy_at: Instant,
     random: fastrand::Rng,
@@ -113,7 +113,7 @@ impl CircuitBreaker {
     pub(super) fn new(seed: u64) -> Self {
         let random = fastrand::Rng::with_seed(seed);
         let (keys, healthy_at) = (FailedKeys::default(), Instant::now());
-        let state = BreakerState { keys, streak: None, outage: None, cooldown: None, healthy_at, random };
+        let state = BreakerState { keys, streak: None, outage: None, pause: None, healthy_at, random };
         Self {
             is_healthy: AtomicBool::new(true),
             response_count: AtomicU64::new(0),
@@ -139,7 +139,7 @@ impl CircuitBreaker {
         }
         let (now, hash) = (Instant::now(), self.hash(key));
         let mut state = self.state.lock();
-        if let Some(error) = state.cooldown_error(now) {
+        if let Some(error) = state.pause_error(now) {
             return Err(error);
         }
         state.expire_outage(now);
@@ -168,7 +168,7 @@ impl CircuitBreaker {
             return false;
         }
         let (now, hash, mut state) = (Instant::now(), self.hash(key), self.state.lock());
-        if state.cooldown_error(now).is_some() {
+        if state.pause_error(now).is_some() {
             return true;
         }
         let failed = state.keys.get(hash).map(|failed| failed.until);
@@ -184,7 +184,7 @@ impl CircuitBreaker {
             return None;
         }
         let (now, mut state) = (Instant::now(), self.state.lock());
-        state.cooldown_error(now).or_else(|| Some(state.outage_of(key)?.to_error(true, now)))
+        state.pause_error(now).or_else(|| Some(state.outage_of(key)?.to_error(true, now)))
     }
 
     /// Returns when the pause that the origin has asked for ends, if it has not yet.
@@ -192,7 +192,7 @@ impl CircuitBreaker {
         if self.is_healthy.load(Ordering::Acquire) {
             return None;
         }
-        self.state.lock().cooldown.as_ref().map(|(until, _)| *until).filter(|until| Instant::now() < *until)
+        self.state.lock().pause.as_ref().map(|pause| pause.until).filter(|until| Instant::now() < *until)
     }
 
     /// Fails during a pause that the origin has asked for.
@@ -200,25 +200,44 @@ impl CircuitBreaker {
         if self.is_healthy.load(Ordering::Acquire) {
             return Ok(());
         }
-        self.state.lock().cooldown_error(Instant::now()).map_or(Ok(()), Err)
+        self.state.lock().pause_error(Instant::now()).map_or(Ok(()), Err)
     }
 
-    /// Begins the pause that the error of a write asks for, if any.
+    /// Like [`check_not_paused`](Self::check_not_paused), for a request that is then sent. It may become the probe that
+    /// follows a pause.
+    pub(super) fn begin_request(&self) -> Result<(), Error> {
+        if self.is_healthy.load(Ordering::Acquire) {
+            return Ok(());
+        }
+        let now = Instant::now();
+        let mut state = self.state.lock();
+        if let Some(error) = state.pause_error(now) {
+            return Err(error);
+        }
+        if let Some(pause) = &mut state.pause {
+            pause.note_request(now);
+        }
+        Ok(())
+    }
+
+    /// Begins the pause that the error of a write, or of the read after it, asks for.
     pub(super) fn record_write_failure(&self, error: &Error) {
-        if error.origin_backoff().is_some() {
+        if asks_for_pause(error) {
             let mut state = self.state.lock();
-            state.start_cooldown(error, Instant::now());
+            state.start_pause(error, Instant::now());
             self.is_healthy.store(false, Ordering::Release);
         }
     }
 
-    /// Returns whether any key has an [`outage_error`](Self::outage_error).
-    pub(super) fn has_outage(&self) -> bool {
-        if self.is_healthy.load(Ordering::Acquire) {
-            return false;
+    pub(super) fn record_write_success(&self) {
+        if !self.is_healthy.load(Ordering::Acquire) {
+            self.state.lock().end_probe();
         }
-        let state = self.state.lock();
-        state.outage.is_some() || state.cooldown_error(Instant::now()).is_some()
+    }
+
+    /// Returns whether the origin is unavailable for some or all keys.
+    pub(super) fn has_outage(&self) -> bool {
+        !self.is_healthy.load(Ordering::Acquire) && self.state.lock().outage.is_some()
     }
 
     /// Records a successful load, which ends any outage and clears the key's backoff.
@@ -230,6 +249,7 @@ impl CircuitBreaker {
         let hash = self.hash(key);
         let mut state = self.state.lock();
         state.end_outage();
+        state.end_probe();
         state.keys.remove(hash);
     }
 
@@ -244,18 +264,25 @@ impl CircuitBreaker {
         let (now, hash) = (Instant::now(), self.hash(first));
         let mut state = self.state.lock();
         let had_failed = state.has_failed(hash);
+        self.is_healthy.store(false, Ordering::Release);
+        if asks_for_pause(error) {
+            state.start_pause(error, now);
+            if state.outage.is_some() {
+                state.record_origin_failure(had_failed, error, now);
+            }
+            return;
+        }
         keys.iter().for_each(|key| state.record_key_failure(self.hash(key), error, now));
         if error.is_about_one_key() {
             self.response_count.fetch_add(1, Ordering::Relaxed);
             state.end_outage();
+            state.end_probe();
         } else {
             // If no other request was answered meanwhile, the origin has been failing since this one started.
             let began = if response_count == self.response_count() { since } else { now };
             state.streak.get_or_insert_with(|| FailureStreak::new(began)).add(keys, error, since, now);
             state.record_origin_failure(had_failed, error, now);
-            state.start_cooldown(error, now);
         }
-        self.is_healthy.store(false, Ordering::Release);
     }
 
     /// Puts the `places` of a failed batch into a random order.
@@ -298,9 +325,9 @@ impl BreakerState {
 
     fn expire_outage(&mut self, now: Instant) {
         let Some(outage) = &self.outage else { return };
-        // No probe was due during a cooldown.
+        // No probe was due during a pause.
         let due = outage.fresh_keys.next.max(outage.failed_keys.next);
-        if now >= self.cooldown.as_ref().map_or(due, |(until, _)| due.max(*until)) + OUTAGE_EXPIRY {
+        if now >= self.pause.as_ref().map_or(due, |pause| due.max(pause.until)) + OUTAGE_EXPIRY {
             (self.outage, self.streak) = (None, None);
         }
     }
@@ -356,20 +383,24 @@ impl BreakerState {
         }
     }
 
-    /// Suspends requests for as long as the error's retry hint requests.
-    fn start_cooldown(&mut self, error: &Error, now: Instant) {
-        let Some(after) = error.origin_backoff() else { return };
-        let until = now + after.min(RETRY_AFTER_MAX);
-        if self.cooldown.as_ref().is_none_or(|(previous, _)| *previous < until) {
-            self.cooldown = Some((until, error.clone()));
-            self.healthy_at = self.healthy_at.max(until);
-        }
+    fn start_pause(&mut self, error: &Error, now: Instant) {
+        let pause = OriginPause::after_refusal(self.pause.take(), error, now);
+        // The state outlasts the pause, so that a probe can follow it.
+        self.healthy_at = self.healthy_at.max(pause.until + PROBE_BACKOFF_MAX);
+        self.pause = Some(pause);
     }
 
-    /// Returns an error while the origin's retry hint is in effect.
-    fn cooldown_error(&self, now: Instant) -> Option<Error> {
-        let (until, error) = self.cooldown.as_ref().filter(|(until, _)| now < *until)?;
-        Some(backoff_error("the origin requested a backoff", &error_of_others(error), *until - now))
+    fn pause_error(&self, now: Instant) -> Option<Error> {
+        let pause = self.pause.as_ref().filter(|pause| now < pause.until)?;
+        let left = pause.until - now;
+        let error = backoff_error("the origin requested a backoff", &error_of_others(&pause.error), left);
+        Some(error.leave_origin_alone(left))
+    }
+
+    fn end_probe(&mut self) {
+        if let Some(pause) = &mut self.pause {
+            pause.note_success(Instant::now());
+        }
     }
 
     fn end_outage(&mut self) {
@@ -383,7 +414,7 @@ impl BreakerState {
 
     fn reset(&mut self) {
         self.keys = FailedKeys::default();
-        (self.streak, self.cooldown) = (None, None);
+        (self.streak, self.pause) = (None, None);
     }
 }
 
@@ -518,10 +549,11 @@ mod tests {
             assert!(error.reason() == Some("it restarts") && error.is_origin(), "{error}");
             assert_eq!(error.retry_after(), Some(Duration::from_secs(cooldown)), "a success does not end the cooldown");
             advance(Duration::from_secs(cooldown) - MS).await;
-            assert!(breaker.would_reject(&key(2)) && breaker.has_outage(), "queued loads are rejected too");
+            assert!(breaker.would_reject(&key(2)));
+            assert!(breaker.begin_request().is_err(), "queued loads are rejected too");
             advance(MS).await;
             assert_eq!(breaker.admit(&key(2)).unwrap(), BreakerVerdict::Load);
-            assert!(!breaker.would_reject(&key(2)) && !breaker.has_outage());
+            assert!(!breaker.would_reject(&key(2)) && breaker.outage_error(&key(2)).is_none());
         }
         let key_error = Error::origin("403").leave_origin_alone(Duration::from_secs(9)).about_one_key();
         breaker.record_failure(&key(1), &key_error, Instant::now(), breaker.response_count());

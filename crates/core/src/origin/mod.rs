@@ -6,6 +6,7 @@ mod circuit_breaker;
 mod limiter;
 mod log;
 mod nested;
+mod pause;
 mod queue;
 mod streak;
 
@@ -34,6 +35,7 @@ use self::{
 pub(crate) use self::{
     circuit_breaker::BreakerVerdict,
     nested::{CallPermit, OriginCall, as_request},
+    pause::{PAUSED_ATTEMPTS_MAX, asks_for_pause},
 };
 use crate::{
     Clock, Error, ErrorKind, Found, Key, LoadError, LoadRequest, Loaded, Loader, Members, Store, Update, UpdateError,
@@ -136,12 +138,37 @@ impl Origin {
 
     /// Waits until `deadline` for a permit to write through, and for the end of a pause that the origin has asked for.
     pub(crate) async fn acquire_write_permit(&self, deadline: Instant) -> Result<OriginPermit, Error> {
-        while let Some(end) = self.pause_end().filter(|end| *end < deadline) {
-            sleep_until(end).await;
+        let acquire = || async move {
+            self.breaker.check_not_paused()?;
+            let permit = self.limiter.acquire(PermitKind::Write(Some(deadline))).await?;
+            self.breaker.begin_request().map(|()| permit)
+        };
+        self.outlast_pauses(deadline, acquire).await
+    }
+
+    /// Runs `attempt`, and repeats it after each pause that makes it fail, provided that the pause ends before
+    /// `deadline`.
+    pub(crate) async fn outlast_pauses<T, F>(&self, deadline: Instant, attempt: impl Fn() -> F) -> Result<T, Error>
+    where
+        F: Future<Output = Result<T, Error>>,
+    {
+        let mut attempts = 0;
+        loop {
+            attempts += 1;
+            let error = match attempt().await {
+                Ok(done) => return Ok(done),
+                Err(error) => error,
+            };
+            match self.retry_time(&error) {
+                Some(at) if at < deadline && attempts < PAUSED_ATTEMPTS_MAX => sleep_until(at).await,
+                _ => return Err(error.without_origin_backoff()),
+            }
         }
-        self.breaker.check_not_paused()?;
-        let permit = self.limiter.acquire(PermitKind::Write(Some(deadline))).await?;
-        self.breaker.check_not_paused().map(|()| permit)
+    }
+
+    /// Returns when to repeat a request that has failed with `error`, if a pause was the cause.
+    pub(crate) fn retry_time(&self, error: &Error) -> Option<Instant> {
+        asks_for_pause(error).then(|| self.pause_end().unwrap_or_else(Instant::now))
     }
 
     /// Waits without a deadline for a permit to flush, and for the end of any pause.
@@ -221,6 +248,8 @@ impl Origin {
         if let Err(error) = &result {
             self.log.write_failed(&key, error);
             self.record_writes(slice::from_ref(&result));
+        } else {
+            self.breaker.record_write_success();
         }
         match (span, &result) {
             (None, _) => {}
@@ -250,7 +279,11 @@ impl Origin {
         let call = |deadline| self.loader.load(request(key.clone(), None, context.limits, deadline));
         let loaded = self.call(OriginCall::load(self, key, Some(permit)), 1, deadline, call, context).await;
         let found = loaded.and_then(|loaded| validate_loaded(loaded, None, context.limits));
-        found.inspect_err(|error| self.log.read_failed("read after a write", key, error)).ok()
+        if let Err(error) = &found {
+            self.log.read_failed("read after a write", key, error);
+            self.breaker.record_write_failure(error);
+        }
+        found.ok()
     }
 
     pub(crate) fn loader(&self) -> &dyn Loader {
@@ -315,6 +348,7 @@ impl Origin {
         {
             return Err(error);
         }
+        self.breaker.begin_request()?;
         self.load_one(&RunningLoad::begin(permit), key, previous, context).await
     }
 
@@ -336,6 +370,9 @@ impl Origin {
             if let Some(refusals) = refusals {
                 return refusals.into_iter().enumerate().for_each(|(place, error)| deliver(place, Err(error)));
             }
+        }
+        if let Err(error) = self.breaker.begin_request() {
+            return (0..keys.len()).for_each(|place| deliver(place, Err(error.clone())));
         }
         let permit = RunningLoad::begin(permit);
         if verdict == BreakerVerdict::Load && !self.breaker.has_outage() {

@@ -170,8 +170,8 @@ impl Error {
         Self(Arc::new(ErrorInner { retry_after: Some(after), ..ErrorInner::clone(&self.0) }))
     }
 
-    /// Marks the error as the origin's request to back off for all keys. The group loads nothing for `after`, up to one
-    /// minute.
+    /// Marks the error as the origin's request to back off for all keys. The group sends nothing for `after`, up to one
+    /// minute, and then repeats the request if its caller is still waiting.
     ///
     /// ```
     /// use std::time::Duration;

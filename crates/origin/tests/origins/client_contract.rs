@@ -4,7 +4,15 @@
 //! 2. A key's result does not depend on the other keys of its batch.
 //! 3. No connection or open file outlives what it points to.
 
-use std::{any::Any, fs, net::SocketAddr, os::unix::fs::symlink, path::Path, time::Duration};
+use std::{
+    any::Any,
+    fs,
+    net::SocketAddr,
+    os::unix::fs::symlink,
+    path::Path,
+    sync::atomic::{AtomicUsize, Ordering},
+    time::Duration,
+};
 
 use futures_util::future::join_all;
 use larder_core::{Found, Loader, Store, Value, peer::Condition, testing::loader::SECRET};
@@ -130,6 +138,26 @@ async fn assert_pause_stops_all_requests<O: Loader + Store>(open: fn(SocketAddr)
 async fn pause_that_a_write_is_asked_for_stops_loads_and_writes() {
     assert_pause_stops_all_requests(open_http).await;
     assert_pause_stops_all_requests(open_webdav).await;
+}
+
+/// The get and the put are each refused twice.
+async fn assert_requests_wait_out_pauses<O: Loader + Store>(open: fn(SocketAddr) -> O) {
+    let requests = AtomicUsize::new(0);
+    let server = Server::start(move |_| match requests.fetch_add(1, Ordering::Relaxed) {
+        0 | 1 | 3 | 4 => MockResponse::new("429 Too Many Requests\r\nRetry-After: 0", ""),
+        _ => MockResponse::new("200 OK", "v"),
+    })
+    .await;
+    let nodes = start(None, || open(server.addr())).await;
+    assert_eq!(nodes[0].get("k").await.as_deref(), Some("v"));
+    nodes[0].group.put("k", Value::from("v"), None, Condition::Always, TIMEOUT).await.unwrap();
+    assert_eq!(server.requests().iter().filter(|request| request.method() == "PUT").count(), 3);
+}
+
+#[tokio::test]
+async fn refused_loads_and_writes_are_repeated_after_the_pause() {
+    assert_requests_wait_out_pauses(open_http).await;
+    assert_requests_wait_out_pauses(open_webdav).await;
 }
 
 async fn postgres() -> Deployment<PostgresOrigin> {

@@ -44,7 +44,7 @@ pub(in crate::group) enum LoadOutcome {
     FromRecord(AdmittedLoad, LoadStart, Record),
     /// A value that a peer had already loaded under the load lock, and the time from which its ttl counts.
     FromPeer(AdmittedLoad, (PeerEntry, Moment)),
-    /// The origin's response.
+    /// The origin's response, or the error that kept the load from being sent.
     FromOrigin(AdmittedLoad, LoadStart, Result<OriginValue, Error>),
 }
 

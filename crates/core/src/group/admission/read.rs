@@ -33,13 +33,13 @@ pub(in crate::group) struct PendingLoad {
     pub(in crate::group) slot: Slot,
     /// For a refresh, the load start of the cached value.
     pub(in crate::group) replaces: Option<HybridTime>,
-    /// Whether the origin has already answered this load by asking for a pause.
-    pub(in crate::group) is_repeat: bool,
+    /// Starts at 1, and grows whenever the load is repeated after a pause of the origin.
+    pub(in crate::group) attempts: usize,
 }
 
 impl PendingLoad {
     pub(in crate::group) fn new(leader: Leader<FlightResult>, key: Key, slot: Slot) -> Self {
-        Self { leader, key, slot, replaces: None, is_repeat: false }
+        Self { leader, key, slot, replaces: None, attempts: 1 }
     }
 
     pub(in crate::group) fn leader(&self) -> &Leader<FlightResult> {

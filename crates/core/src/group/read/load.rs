@@ -25,7 +25,7 @@ use crate::{
         journal::incomplete_replica_error,
     },
     message::Record,
-    origin::{BreakerVerdict, LoadPermit},
+    origin::{BreakerVerdict, LoadPermit, PAUSED_ATTEMPTS_MAX},
     placement::Slot,
     ports::loader::KeySpelling,
     stats::Source,
@@ -184,14 +184,14 @@ impl ReadPath {
                     if self.gatherer.accepts(&gathering) && self.cache.config().load_lock == LoadLock::Off {
                         return match self.wait_for_room_in_batch(&pending, &gathering).await {
                             Ok(room) => Continue((admitted, room)),
-                            Err(error) => Break(self.failed_outcome(error)),
+                            Err(error) => Break(LoadOutcome::FromOrigin(admitted, start, Err(error))),
                         };
                     }
 
                     // 5. Pass the circuit breaker, take any load lock, and wait for room under the concurrency limit.
                     let verdict = match self.origin.check_breaker(key) {
                         Ok(verdict) => verdict,
-                        Err(error) => return Break(self.failed_outcome(error)),
+                        Err(error) => return Break(LoadOutcome::FromOrigin(admitted, start, Err(error))),
                     };
                     // The lock would make solo loads take turns, and none of them can use another's value.
                     match if pending.leader().is_solo() { Ok(None) } else { self.load_locks.acquire(key).await } {
@@ -264,9 +264,10 @@ impl ReadPath {
                 }
             };
 
-            let has_failed = matches!(outcome, Some(LoadOutcome::FromOrigin(_, _, Err(_))));
-            if has_failed && !pending.is_repeat && self.pause_to_wait_out(&pending).is_some() {
-                pending.is_repeat = true;
+            if let Some(LoadOutcome::FromOrigin(_, _, Err(error))) = &outcome
+                && self.is_repeated_after_pause(&pending, error)
+            {
+                pending.attempts += 1;
                 return self.spawn_load(pending, role, Gathering::Always);
             }
 
@@ -282,11 +283,21 @@ impl ReadPath {
         }
     }
 
-    /// Returns the end of a pause that the origin has asked for, if a caller can wait that long and has no stale value.
+    /// Returns the end of a pause that the origin has asked for, if the load can wait that long.
     fn pause_to_wait_out(&self, load: &PendingLoad) -> Option<Instant> {
-        let end = self.origin.get()?.pause_end()?;
+        self.origin.get()?.pause_end().filter(|end| self.can_wait_until(load, *end))
+    }
+
+    /// Returns whether a load that has failed with `error` starts over, because a pause was the cause.
+    fn is_repeated_after_pause(&self, load: &PendingLoad, error: &Error) -> bool {
+        let retry_time = self.origin.get().and_then(|origin| origin.retry_time(error));
+        load.attempts < PAUSED_ATTEMPTS_MAX && retry_time.is_some_and(|at| self.can_wait_until(load, at))
+    }
+
+    /// Returns whether a caller can wait that long, and has no stale value to take instead.
+    fn can_wait_until(&self, load: &PendingLoad, end: Instant) -> bool {
         let is_awaited = load.replaces.is_none() && load.leader().deadline() > Some(end);
-        (is_awaited && self.stale_fallback(load.key.as_bytes()).is_none()).then_some(end)
+        is_awaited && self.stale_fallback(load.key.as_bytes()).is_none()
     }
 
     /// If the batch finds no room, a load that a more patient caller has joined meanwhile goes on alone (G5).

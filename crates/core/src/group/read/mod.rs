@@ -130,9 +130,14 @@ impl ReadPath {
 
     /// Loads a key for this node's callers alone, and caches nothing.
     pub(super) async fn load_uncached(&self, key: &Key, deadline: Instant) -> Result<OriginValue, Error> {
-        if self.gatherer.accepts(&Gathering::InBursts) {
-            let place = self.gatherer.wait_for_place(key, deadline, &Gathering::InBursts).await?;
-            return place.load().await.map_err(Error::without_origin_backoff);
+        if self.gatherer.accepts(&Gathering::InBursts)
+            && let Some(origin) = self.origin.get()
+        {
+            let load = || async move {
+                let place = self.gatherer.wait_for_place(key, deadline, &Gathering::InBursts).await?;
+                place.load().await
+            };
+            return origin.outlast_pauses(deadline, load).await;
         }
         self.origin.read_uncached(key, deadline).await
     }

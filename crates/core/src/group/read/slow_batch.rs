@@ -154,7 +154,7 @@ impl<'a> RunningBatch<'a> {
         if self.is_answered(place) {
             return;
         }
-        let mut load = pin!(self.origin.read_uncached(&self.keys[place], Instant::now() + TIMEOUT_MAX));
+        let mut load = pin!(self.origin.read_once(&self.keys[place], Instant::now() + TIMEOUT_MAX));
         let in_time = timeout(slow_time, &mut load).await;
         drop(turn);
         let loaded = match in_time {

@@ -28,7 +28,7 @@ use crate::{
         write_state::{CompletedWrite, UNPROVEN, WrittenVersion},
     },
     message::{Condition, PeerWrite, WriteOp},
-    origin::{CallPermit, Origin},
+    origin::{CallPermit, Origin, PAUSED_ATTEMPTS_MAX, asks_for_pause},
     placement::Slot,
     stats::WriteResult,
     store::Meta,
@@ -385,8 +385,30 @@ impl WritePath {
         Acknowledgement::replay(done)
     }
 
-    /// Assigns the write's version and sends the change to the origin (P3).
+    /// Sends the change to the origin. If that applies nothing and asks for a pause, sends it again afterwards.
     async fn write_to_origin(
+        &self,
+        write: &PeerWrite,
+        locked: &LockedWrite,
+    ) -> Result<(CommitPermit, Version, OriginOutcome), Error> {
+        let mut sent = self.send_to_origin(write, locked).await?;
+        for _ in 1..PAUSED_ATTEMPTS_MAX {
+            if !matches!(&sent, (.., OriginOutcome::Refused(error)) if asks_for_pause(error)) {
+                break;
+            }
+            // The deadline may be too close, or the slot may have moved. The write has begun its commit, so it must
+            // then end as a refused one, which also lifts a new owner's guard (W3).
+            let Ok(again) = Box::pin(self.send_to_origin(write, locked)).await else { break };
+            sent = again;
+        }
+        if let (.., OriginOutcome::Refused(error)) = &mut sent {
+            *error = error.clone().without_origin_backoff();
+        }
+        Ok(sent)
+    }
+
+    /// Assigns the write's version and sends the change to the origin (P3).
+    async fn send_to_origin(
         &self,
         write: &PeerWrite,
         locked: &LockedWrite,
@@ -422,9 +444,7 @@ impl WritePath {
             Err(UpdateError::Refused(error)) => {
                 OriginOutcome::Refused(Error::from_origin(error).with_origin_refusal(true))
             }
-            Err(UpdateError::Unreached(error)) => {
-                OriginOutcome::Refused(Error::from_origin(error).without_origin_backoff())
-            }
+            Err(UpdateError::Unreached(error)) => OriginOutcome::Refused(Error::from_origin(error)),
             Err(UpdateError::Conflict) => OriginOutcome::Conflict,
             Err(UpdateError::Unknown(error)) => {
                 OriginOutcome::Unknown(Error::from_origin(error).without_origin_backoff())

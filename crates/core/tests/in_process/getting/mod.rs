@@ -9,6 +9,7 @@ mod load_lock;
 mod one_load;
 mod overload;
 mod overtaken_loads;
+mod pauses;
 mod poison;
 mod private_values;
 mod reads;
