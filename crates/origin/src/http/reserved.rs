@@ -3,28 +3,38 @@
 use larder_core::{Error, ErrorKind};
 use percent_encoding::{percent_decode, percent_encode_byte};
 
+use super::resolution::{may_be_nameless, may_have_host, may_have_parent_segment};
+
 /// What a path or query may hold besides letters, digits and escapes (RFC 3986, section 2). `#` would end it.
 const KEPT: &[u8] = b"-._~:/?[]@!$&'()*+,;=";
-
-/// How many layers of escapes a path may have. Each proxy on the way may remove one.
-const DECODINGS_MAX: usize = 8;
 
 /// Returns the path and query of the template `before{+key}after`.
 pub(super) fn expand(before: &str, key: &[u8], after: &str) -> Result<String, Error> {
     let key = encode(key);
     if let Some((_, fixed)) = before.split_once('?') {
-        let added =
-            if fixed.is_empty() || fixed.ends_with('&') { &key } else { key.split_once('&').unwrap_or_default().1 };
+        // Some servers also separate parameters with `;`.
+        let (first, rest) = key.split_once(['&', ';']).unwrap_or((&key, ""));
+        if first.is_empty() {
+            let message =
+                "the key leaves its query parameter empty, which may select all items: remove its leading & or ;";
+            return Err(Error::new(ErrorKind::Invalid, message));
+        }
+        let added = if fixed.is_empty() || fixed.ends_with('&') { &key } else { rest };
         check_parameters(added, &format!("{fixed}{after}"))?;
         return Ok(format!("{before}{key}{after}"));
     }
     let ((key_path, added), (suffix, fixed)) = (split_query(&key), split_query(after));
     let path = format!("{before}{key_path}{suffix}");
-    if !is_confined(&path) {
+    if may_have_parent_segment(path.as_bytes()) || may_have_host(path.as_bytes()) {
         return Err(Error::new(
             ErrorKind::Invalid,
             "the key may lead out of the origin's path: remove its .. or its leading /",
         ));
+    }
+    // A trailing slash is allowed, because the key is the client's own path, and many APIs end every path with one.
+    if may_be_nameless(key_path.as_bytes()) {
+        let message = "the key may name the origin's whole collection: begin it with the name of an item";
+        return Err(Error::new(ErrorKind::Invalid, message));
     }
     check_parameters(added.unwrap_or_default(), fixed.unwrap_or_default())?;
     Ok(match (added, fixed) {
@@ -53,30 +63,6 @@ pub(super) fn split_query(target: &str) -> (&str, Option<&str>) {
     target.split_once('?').map_or((target, None), |(path, query)| (path, Some(query)))
 }
 
-/// Returns whether no server would find a parent directory or a host in `path`.
-fn is_confined(path: &str) -> bool {
-    let has_host = |path: Vec<u8>| matches!(path[..], [_, b'/' | b'\\', ..]);
-    !may_have_parent_segment(path.as_bytes()) && !decode_fully(path.as_bytes()).is_some_and(has_host)
-}
-
-/// Returns whether some server would find a `..` segment in `path`, however often it is decoded.
-pub(crate) fn may_have_parent_segment(path: &[u8]) -> bool {
-    // Windows takes `\` for `/`, and servlet containers cut a segment at `;`.
-    let is_parent = |segment: &[u8]| {
-        segment.split(|byte| b";?#\0".contains(byte)).next().is_some_and(|name| name.trim_ascii() == b"..")
-    };
-    decode_fully(path).is_none_or(|path| path.split(|byte| b"/\\".contains(byte)).any(is_parent))
-}
-
-/// Removes all layers of escapes, and the tabs and line breaks that URL parsers drop. Returns `None` if there are too
-/// many layers.
-fn decode_fully(path: &[u8]) -> Option<Vec<u8>> {
-    let decode = |path: &[u8]| percent_decode(path).collect::<Vec<u8>>();
-    let mut path = (0..DECODINGS_MAX).fold(path.to_vec(), |path, _| decode(&path));
-    path.retain(|byte| !b"\t\r\n".contains(byte));
-    (decode(&path) == path).then_some(path)
-}
-
 /// Fails if a key's query repeats a parameter of the template's, which the origin might prefer.
 fn check_parameters(added: &str, fixed: &str) -> Result<(), Error> {
     fn names(query: &str) -> impl Iterator<Item = Vec<u8>> {
@@ -95,6 +81,7 @@ fn check_parameters(added: &str, fixed: &str) -> Result<(), Error> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::http::resolution::DECODINGS_MAX;
 
     fn target(template: &str, key: &str) -> Result<String, Error> {
         let (before, after) = template.split_once("{+key}").unwrap();

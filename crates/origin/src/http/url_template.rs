@@ -8,7 +8,10 @@ use http::{
 use larder_core::{Error, ErrorKind, KEY_LEN_MAX, Key};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, percent_encode};
 
-use super::reserved;
+use super::{
+    reserved,
+    resolution::{may_have_parent_segment, may_name_collection},
+};
 use crate::ConfigError;
 
 /// Everything but the unreserved characters of RFC 3986, section 2.3.
@@ -92,11 +95,11 @@ impl UrlTemplate {
         Ok((template, authorization))
     }
 
-    /// Returns the URL for `key`. Fails if the key would lead out of the template's path.
+    /// Returns the URL for `key`. Fails unless the key names an item below the template's path.
     pub(super) fn for_key(&self, key: &Key) -> Result<Uri, Error> {
         let target = match key.as_bytes() {
             key if self.is_reserved => reserved::expand(&self.parts[0], key, &self.parts[1])?,
-            // Proxies and servers treat `.` and `..` as relative path segments.
+            // In a query, a proxy may take `.` and `..` for relative path segments too.
             b"." => self.expand("%2E")?,
             b".." => self.expand("%2E%2E")?,
             key => self.expand(&percent_encode(key, ENCODED).to_string())?,
@@ -104,12 +107,16 @@ impl UrlTemplate {
         self.with_target(target).map_err(Error::origin)
     }
 
-    /// Returns the path and query with `encoded` in place of `{key}`. Encoding a key's slashes does not confine it,
-    /// because servers such as nginx decode a path before they resolve `..`.
+    /// Returns the path and query with `encoded` in place of `{key}`.
     fn expand(&self, encoded: &str) -> Result<String, Error> {
         let mut segments = self.key_segments.iter().map(|segment| segment.replace(PLACEHOLDER, encoded));
-        if segments.any(|segment| reserved::may_have_parent_segment(segment.as_bytes())) {
+        if segments.any(|segment| may_have_parent_segment(segment.as_bytes())) {
             return Err(Error::new(ErrorKind::Invalid, "the key may lead out of the origin's path: remove its .."));
+        }
+        if !self.key_segments.is_empty() && may_name_collection(encoded.as_bytes()) {
+            let message =
+                "the key may name a whole collection at the origin: begin and end it with the name of an item";
+            return Err(Error::new(ErrorKind::Invalid, message));
         }
         Ok(self.parts.join(encoded))
     }
@@ -168,12 +175,12 @@ mod tests {
     fn all_but_the_unreserved_characters_are_encoded() {
         assert_eq!(expand("http://h/u/{key}", "aZ09-._~"), "http://h/u/aZ09-._~");
         assert_eq!(expand("http://h/u/{key}", "a/b c+d%2F?#é"), "http://h/u/a%2Fb%20c%2Bd%252F%3F%23%C3%A9");
-        assert_eq!(expand("http://h/u/{key}", b"\x00\xff"), "http://h/u/%00%FF");
+        assert_eq!(expand("http://h/u/{key}", b"\xff\x00"), "http://h/u/%FF%00");
     }
 
     #[test]
     fn dot_segment_keys_are_encoded() {
-        assert_eq!(expand("http://h/u/{key}", "."), "http://h/u/%2E");
+        assert_eq!(expand("http://h/u?k={key}", "."), "http://h/u?k=%2E");
         assert_eq!(expand("http://h/u?k={key}", ".."), "http://h/u?k=%2E%2E");
     }
 
@@ -229,10 +236,12 @@ mod tests {
         for case in larder_core::testing::fuzz::cases(&["a/b", "..", "a?b=c&d#e", "%2e%2e/@x y"], 2_000) {
             let Ok(key) = Key::copy_from(&case.bytes) else { continue };
             let Ok(url) = template.for_key(&key) else {
-                assert!(case.bytes.iter().any(|byte| b".%".contains(byte)), "{key:?}");
+                let is_special = |byte: &u8| b"./\\%;?#\0".contains(byte) || byte.is_ascii_whitespace();
+                assert!(case.bytes.iter().any(is_special), "{key:?}");
                 continue;
             };
             assert!(!case.bytes.split(|byte| *byte == b'/').any(|segment| segment == b".."), "{url}");
+            assert!(!case.bytes.ends_with(b"/") && !case.bytes.ends_with(b"/."), "{url}");
             let segment = url.path().strip_prefix("/v/").unwrap();
             assert!(!segment.contains(['/', '\\', '&', ';']) && !matches!(segment, "." | ".."), "{url}");
             assert_eq!((url.host(), url.query()), (Some("origin"), Some(&*format!("k={segment}&end"))));

@@ -26,7 +26,10 @@ use crate::{
     ConfigError,
     definition::{Definition, Source},
     directory::is_valid_path,
-    http::{check_not_found_statuses, reserved::may_have_parent_segment},
+    http::{
+        check_not_found_statuses,
+        resolution::{may_have_parent_segment, may_name_collection},
+    },
     too_large,
 };
 
@@ -107,7 +110,8 @@ impl std::fmt::Debug for ObjectConfig {
 ///
 /// - A key that is not a valid object name is not found. Names must be UTF-8, within the length limit, and free of
 ///   control characters and `.` or `..` segments. WebDAV, file and memory stores also forbid empty segments (`/a`,
-///   `a//b`, `a/`). WebDAV and Azure forbid other spellings of `..` too, such as `..\a` and `%2e%2e`.
+///   `a//b`, `a/`). WebDAV and Azure forbid other spellings of `..` too, such as `..\a` and `%2e%2e`. No store takes a
+///   name of only slashes, and WebDAV takes none that a server may resolve to a folder, such as `\` and `;a`.
 /// - A missing bucket or directory is an error.
 /// - Cached values are revalidated by ETag.
 /// - Objects with `Content-Encoding: gzip` are decompressed. `br`, `zstd`, `deflate` and `compress` are errors. Other
@@ -117,7 +121,7 @@ impl std::fmt::Debug for ObjectConfig {
 /// # Writes
 ///
 /// As a [`Store`](larder_core::Store), it puts and deletes objects, and never resends a request that may have been
-/// delivered.
+/// delivered. A WebDAV server deletes a folder with all its files, so a delete first asks whether its key names one.
 ///
 /// If the store supports metadata and conditional puts (S3, `gs`, `az`, `memory`), each object carries its version in
 /// `larderversion`. A write first reads that version and reports a conflict if it is newer. A put then succeeds only if
@@ -209,9 +213,16 @@ impl ObjectOrigin {
         })
     }
 
+    fn is_webdav(&self) -> bool {
+        self.resolves_paths && self.naming == NamingScheme::Paths
+    }
+
     /// Returns the object name for `key`, or `None` if the key is not a valid name.
     fn object_name(&self, key: &Key) -> Option<Path> {
         if self.resolves_paths && may_have_parent_segment(key.as_bytes()) {
+            return None;
+        }
+        if self.is_webdav() && may_name_collection(key.as_bytes()) {
             return None;
         }
         // This hides the temporary files of puts.

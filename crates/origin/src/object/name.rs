@@ -45,6 +45,10 @@ impl NamingScheme {
         if base.len() + slash.len() + text.len() > NAME_LEN_MAX {
             return None;
         }
+        // A server that merges slashes would take this for the bucket or the base.
+        if text.bytes().all(|byte| byte == b'/') {
+            return None;
+        }
         let mut name = format!("{base}{slash}");
         for (number, part) in text.split('/').enumerate() {
             let part = match part {

@@ -3,7 +3,7 @@
 use futures_util::future::BoxFuture;
 use http::StatusCode;
 use larder_core::{Change, Store, Update, UpdateError, Version};
-use larder_net::causes::find_source;
+use larder_net::{causes::find_source, freshness::is_failure};
 use object_store::{
     Attribute, Attributes, Error, GetOptions, ObjectStoreExt, PutMode, PutOptions, UpdateVersion,
     client::{HttpError, HttpErrorKind},
@@ -48,6 +48,10 @@ impl Store for ObjectOrigin {
             if !content_type.is_none_or(is_valid_header_value) {
                 return Err(UpdateError::refused("the value's content type is not a valid header value"));
             }
+            // A folder is not a value, so there is nothing to delete.
+            if update.change == Change::Delete && self.is_webdav() && self.has_members(&name).await? {
+                return Ok(());
+            }
             if self.replace_local_file(&name, &update).await? {
                 return Ok(());
             }
@@ -70,13 +74,18 @@ impl ObjectOrigin {
         spawn_blocking(move || replace_file(&path, &value, version)).await.map_err(UpdateError::unknown)?
     }
 
+    /// Returns whether `name` is a WebDAV collection that holds anything.
+    async fn has_members(&self, name: &Path) -> Result<bool, UpdateError> {
+        match self.store.list_with_delimiter(Some(name)).await {
+            Ok(members) => Ok(!members.objects.is_empty() || !members.common_prefixes.is_empty()),
+            Err(error) if refuses_listing(&error) => Ok(false),
+            Err(error) => Err(unsent_error(&error)),
+        }
+    }
+
     async fn compare_and_write(&self, name: &Path, update: &Update) -> Result<(), UpdateError> {
         for _ in 0..PUT_ATTEMPTS_MAX {
-            // Nothing has been written yet, so a failure here never leaves the outcome unknown.
-            let existing = self.fetch_metadata(name).await.map_err(|error| match update_error(&error) {
-                UpdateError::Unknown(cause) => UpdateError::Unreached(cause),
-                other => other,
-            })?;
+            let existing = self.fetch_metadata(name).await.map_err(|error| unsent_error(&error))?;
             let mode = match existing {
                 Some(ExistingObject { version: Some(version), .. }) if version > update.version => {
                     return Err(UpdateError::Conflict);
@@ -132,6 +141,24 @@ impl ObjectOrigin {
                 deleted => deleted,
             },
         }
+    }
+}
+
+/// Returns whether a server has answered `PROPFIND` with something other than a list or a temporary failure. Plain HTTP
+/// servers lack that method.
+fn refuses_listing(error: &Error) -> bool {
+    match find_source::<StatusError>(error) {
+        Some(StatusError { pause: Some(_), .. }) => false,
+        Some(StatusError { status, .. }) => *status == StatusCode::NOT_IMPLEMENTED || !is_failure(*status),
+        None => find_source::<HttpError>(error).is_none(),
+    }
+}
+
+/// Classifies the failure of a request that precedes a write. Nothing has been written, so the outcome is known.
+fn unsent_error(error: &Error) -> UpdateError {
+    match update_error(error) {
+        UpdateError::Unknown(cause) => UpdateError::Unreached(cause),
+        other => other,
     }
 }
 

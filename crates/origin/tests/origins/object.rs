@@ -261,7 +261,8 @@ impl LoaderFixture for S3 {
         let etag = format!("\"{}-{:?}\"", value.len(), value.first());
         let object = Object { body: value.into(), etag, version: None, content_type: None };
         let fits = |part: &[u8]| !matches!(part, b"." | b"..") && is_valid_segment(part);
-        if !key.as_bytes().split(|&byte| byte == b'/').all(fits) || key.as_bytes().len() > 1000 {
+        let is_only_slashes = key.as_bytes().iter().all(|&byte| byte == b'/');
+        if is_only_slashes || !key.as_bytes().split(|&byte| byte == b'/').all(fits) || key.as_bytes().len() > 1000 {
             return false;
         }
         self.bucket.lock().unwrap().objects.insert(key.as_bytes().into(), object);

@@ -1,4 +1,4 @@
-//! Tests that no key makes a web server leave the path in its origin's URL.
+//! Tests that every key names an item below the path in its origin's URL, however a web server resolves it.
 
 use larder_core::{
     Error, Loaded, Store, UpdateError,
@@ -26,12 +26,30 @@ const ESCAPING_KEYS: [&str; 12] = [
     "..?a",
 ];
 
+/// Some server resolves each of these to the collection that holds the items.
+const NAMELESS_KEYS: [&str; 15] =
+    [".", "/", "//", "./", "/.", "./.", "\\", ".\\", ";x", ".;x/", "%2e", "%252F", " ", "...", "?page=2"];
+
+/// These name a collection below it.
+const FOLDER_KEYS: [&str; 6] = ["a/", "a/.", "a\\", "a/;x", "a%2F", "a/b/ "];
+
 async fn empty_server() -> Server {
     Server::start(|_| MockResponse::new("404 Not Found", "")).await
 }
 
 fn http_origin(server: &Server, path: &str) -> HttpOrigin {
     HttpOrigin::new(HttpConfig::new(format!("http://{}{path}", server.addr()))).unwrap()
+}
+
+async fn assert_refused(server: &Server, path: &str, name: &str) {
+    let origin = http_origin(server, path);
+    let error = load(&origin, name).await.expect_err(&format!("{path} {name}"));
+    assert!(error.downcast_ref::<Error>().unwrap().is_invalid(), "{path} {name}: {error}");
+    for update in [put(&key(name), "v", 1), delete(&key(name), 2)] {
+        let result = origin.update(update).await;
+        assert!(matches!(result, Err(UpdateError::Refused(_))), "{path} {name}: {result:?}");
+    }
+    assert!(server.requests().is_empty());
 }
 
 #[tokio::test]
@@ -41,23 +59,37 @@ async fn http_origin_refuses_a_key_with_a_parent_segment() {
     let cases = paths.into_iter().flat_map(|path| ESCAPING_KEYS.map(|name| (path, name)));
     let completed_by_the_url = [("/public/.{key}", "."), ("/public/{key}{key}", "."), ("/public/{key}%2E/x", "a/.")];
     for (path, name) in cases.chain(completed_by_the_url) {
-        let origin = http_origin(&server, path);
-        let error = load(&origin, name).await.expect_err(name);
-        assert!(error.downcast_ref::<Error>().unwrap().is_invalid(), "{path} {name}: {error}");
-        for update in [put(&key(name), "v", 1), delete(&key(name), 2)] {
-            let result = origin.update(update).await;
-            assert!(matches!(result, Err(UpdateError::Refused(_))), "{path} {name}: {result:?}");
-        }
+        assert_refused(&server, path, name).await;
     }
-    assert!(server.requests().is_empty());
 }
 
 #[tokio::test]
-async fn http_origin_sends_dots_that_are_no_parent_segment() {
+async fn http_origin_refuses_a_key_that_names_a_collection() {
+    let server = empty_server().await;
+    for path in ["/users/{key}", "/users/{key}.json", "/users/{key}/profile", "/users/id-{key}?again={key}"] {
+        for name in NAMELESS_KEYS.into_iter().chain(FOLDER_KEYS) {
+            assert_refused(&server, path, name).await;
+        }
+    }
+    for path in ["/users/{+key}", "/users/{+key}.json?token=t"] {
+        for name in NAMELESS_KEYS {
+            assert_refused(&server, path, name).await;
+        }
+    }
+    assert_refused(&server, "/users?id={+key}", "&page=2").await;
+    assert_refused(&server, "/users?{+key}", "&").await;
+    assert_refused(&server, "/users?shop=1&id={+key}", "7;shop=2").await;
+}
+
+#[tokio::test]
+async fn http_origin_sends_keys_that_name_an_item() {
     let server = empty_server().await;
     for (path, name, target) in [
         ("/public/{key}", "a..b/...", "/public/a..b%2F..."),
-        ("/public/{key}.json", "..", "/public/%2E%2E.json"),
+        ("/public/{key}", ".a//./b;c", "/public/.a%2F%2F.%2Fb%3Bc"),
+        ("/public/{key}", "http://a/?b", "/public/http%3A%2F%2Fa%2F%3Fb"),
+        ("/api/{+key}", "users/7/?full", "/api/users/7/?full"),
+        ("/find?k={key}", "/", "/find?k=%2F"),
         ("/{key}", "/a", "/%2Fa"),
         ("/find?path=/{key}", "../a", "/find?path=/..%2Fa"),
         ("/old/../public/{key}", "a", "/old/../public/a"),
@@ -68,10 +100,10 @@ async fn http_origin_sends_dots_that_are_no_parent_segment() {
 }
 
 #[tokio::test]
-async fn webdav_origin_sends_no_key_with_a_parent_segment() {
+async fn webdav_origin_sends_no_key_that_may_name_a_collection() {
     let server = empty_server().await;
     let origin = ObjectOrigin::open(ObjectConfig::new(format!("http://{}/public", server.addr()))).unwrap();
-    for name in ESCAPING_KEYS {
+    for name in ESCAPING_KEYS.into_iter().chain(NAMELESS_KEYS).chain(FOLDER_KEYS) {
         assert_eq!(load(&origin, name).await.unwrap(), Loaded::nothing());
         origin.update(delete(&key(name), 1)).await.unwrap();
         assert!(server.requests().is_empty(), "{name}");
@@ -80,4 +112,30 @@ async fn webdav_origin_sends_no_key_with_a_parent_segment() {
     }
     load(&origin, "a..b").await.unwrap();
     assert_eq!(server.requests().len(), 1);
+}
+
+/// A store that merges slashes would list or delete the bucket.
+#[tokio::test]
+async fn cloud_origin_sends_no_key_of_only_slashes() {
+    let server = empty_server().await;
+    let config = ObjectConfig::new("s3://bucket").option("aws_endpoint", format!("http://{}", server.addr()));
+    let config = config.option("aws_access_key_id", "id").option("aws_secret_access_key", "secret");
+    let origin = ObjectOrigin::open(config).unwrap();
+    for name in ["/", "//", ".", "./"] {
+        assert_eq!(load(&origin, name).await.unwrap(), Loaded::nothing());
+        origin.update(delete(&key(name), 1)).await.unwrap();
+        assert!(server.requests().is_empty(), "{name}");
+    }
+}
+
+#[tokio::test]
+async fn webdav_delete_is_sent_unless_the_check_for_a_folder_fails_for_now() {
+    for (status, is_sent) in [("405 Not Allowed", true), ("501 Unknown", true), ("503 Busy\r\nRetry-After: 1", false)] {
+        let answer = move |method: &str| if method == "PROPFIND" { status } else { "204 No Content" };
+        let server = Server::start(move |received| MockResponse::new(answer(received.method()), "")).await;
+        let origin = ObjectOrigin::open(ObjectConfig::new(format!("http://{}/public", server.addr()))).unwrap();
+        let result = origin.update(delete(&key("a"), 1)).await;
+        assert!(if is_sent { result.is_ok() } else { matches!(result, Err(UpdateError::Unreached(_))) }, "{result:?}");
+        assert_eq!(server.requests().iter().any(|request| request.method() == "DELETE"), is_sent, "{status}");
+    }
 }

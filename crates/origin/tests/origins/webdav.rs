@@ -13,10 +13,14 @@ use larder_core::{
 };
 use larder_origin::{ObjectConfig, ObjectOrigin};
 
-use crate::{behind_contract::behind_contract, files::FileFixture};
+use crate::{behind_contract::behind_contract, files::FileFixture, loads::key};
 
 /// The log message that precedes the server's URL once it is listening.
 const READY: &str = "WebDav Server started on ";
+
+/// The contracts' keys that some server would resolve to a folder.
+const AMBIGUOUS_NAMES: [&str; 16] =
+    ["%2E%2E", "%2e%2e", "..\\g", " ", "%20", "%2F", "%2f", "%252F", "...", "%2E", "\\", "?", "?h=i", "?1", "#", ";"];
 
 /// An rclone WebDAV server for a temporary directory.
 struct WebDav {
@@ -35,7 +39,7 @@ impl WebDav {
         let is_valid_segment = |part: &[u8]| {
             str::from_utf8(part).is_ok_and(|part| !part.chars().any(|char| char.is_ascii_control()))
                 && part.len() <= 255
-                && ![&b"%2E%2E"[..], b"%2e%2e", b"..\\g"].contains(&part)
+                && !AMBIGUOUS_NAMES.iter().any(|name| name.as_bytes() == part)
         };
         let files = FileFixture::new(open, is_valid_segment);
         Self { files, server: server.expect("it was started") }
@@ -81,6 +85,20 @@ impl store::StoreFixture for WebDav {
     fn loader(&self) -> &dyn Loader {
         LoaderFixture::loader(&self.files)
     }
+}
+
+#[tokio::test]
+#[ignore = "needs rclone"]
+async fn delete_of_a_folders_name_leaves_its_files() {
+    let webdav = WebDav::start();
+    let paths = ["users/ada", "teams/red/bob"];
+    for path in paths {
+        assert!(webdav.files.put(&key(path), b"kept"));
+    }
+    for folder in ["users", "teams", "teams/red"] {
+        webdav.files.origin.update(store::delete(&key(folder), 1)).await.unwrap();
+    }
+    assert_eq!(paths.map(|path| webdav.files.dir.path().join(path).exists()), [true; 2]);
 }
 
 loader_contract!(

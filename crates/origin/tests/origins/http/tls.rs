@@ -29,8 +29,8 @@ async fn https_trusts_the_given_certificates_and_no_others() {
     let config = HttpConfig::new(format!("https://{}/{{key}}", server.addr()));
 
     let origin = HttpOrigin::new(config.clone().ca_file(&own.cert_file)).unwrap();
-    assert_eq!(load(&origin, ".").await.unwrap(), Loaded::value("over TLS"));
-    assert_eq!(server.requests()[0].target(), "/%2E");
+    assert_eq!(load(&origin, "./a").await.unwrap(), Loaded::value("over TLS"));
+    assert_eq!(server.requests()[0].target(), "/.%2Fa");
 
     let origin = HttpOrigin::new(config.ca_file(&others.cert_file)).unwrap();
     let error = load(&origin, "k").await.unwrap_err().to_string();

@@ -25,7 +25,7 @@ async fn put_sends_body_content_type_version_and_idempotency_key() {
     let value = Value::from("{}").with_content_type("application/json");
     let first = store::update(&key("a/b"), Change::Put(value), 3);
     apply(&origin, Update { idempotency_key: Some("once".into()), ..first }).await.unwrap();
-    apply(&origin, put(&key("."), "", 4)).await.unwrap();
+    apply(&origin, put(&key(".a"), "", 4)).await.unwrap();
     apply(&origin, delete(&key("a/b"), 5)).await.unwrap();
 
     let received = server.requests();
@@ -33,7 +33,7 @@ async fn put_sends_body_content_type_version_and_idempotency_key() {
         received.iter().map(|received| (received.method(), received.target(), received.body())).collect();
     assert_eq!(
         seen,
-        [("PUT", "/v/a%2Fb?full=1", &b"{}"[..]), ("PUT", "/v/%2E?full=1", b""), ("DELETE", "/v/a%2Fb?full=1", b"")]
+        [("PUT", "/v/a%2Fb?full=1", &b"{}"[..]), ("PUT", "/v/.a?full=1", b""), ("DELETE", "/v/a%2Fb?full=1", b"")]
     );
     let headers = ["Content-Type", "Content-Length", "Larder-Version", "Idempotency-Key", "Authorization"];
     let seen = received.iter().map(|received| headers.map(|name| received.header(name).join(", ")));

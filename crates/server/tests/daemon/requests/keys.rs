@@ -33,11 +33,16 @@ const KEY_ENCODINGS: &[(&[u8], &[&str])] = &[
     (b"\r\n", &["%0D%0A"]),
     (b"gr\xc3\xb6\xc3\x9fe", &["gr%C3%B6%C3%9Fe"]),
     (b";,:@!$&'()*~", &[";,:@!$&'()*~"]),
+    (b"a%2Fb%252Fc\0\r\n;,:@!$&'()*~", &["a%252Fb%25252Fc%00%0D%0A;,:@!$&'()*~"]),
     (b"keys/get-many", &["keys/get-many"]),
     (b"{key}", &["%7Bkey%7D"]),
     (b"http://x/y", &["http://x/y", "http%3A%2F%2Fx%2Fy"]),
     (b"{tag}x", &["%7Btag%7Dx"]),
 ];
+
+/// The keys that an origin may resolve to a collection.
+const COLLECTION_KEYS: [&[u8]; 11] =
+    [b"%2F", b"%252F", b"/", b"//", b"trail/", b".", b"?", b"#", b"\0", b"\r\n", b";,:@!$&'()*~"];
 
 fn path(encoding: &str) -> String {
     format!("/v1/groups/{GROUP}/keys/{encoding}")
@@ -54,8 +59,8 @@ async fn key_reaches_the_origin_unchanged_from_every_node(transport: TransportKi
     let cluster = Cluster::start(transport, 3, &origin.group("")).await;
     let mut owners = [0; 3];
     let has_parent_segment = |key: &[u8]| key.split(|byte| *byte == b'/').any(|segment| segment == b"..");
-    let (refused, loaded): (Vec<_>, Vec<_>) =
-        KEY_ENCODINGS.iter().copied().partition(|(key, _)| has_parent_segment(key));
+    let is_refused = |key: &[u8]| has_parent_segment(key) || COLLECTION_KEYS.contains(&key);
+    let (refused, loaded): (Vec<_>, Vec<_>) = KEY_ENCODINGS.iter().copied().partition(|(key, _)| is_refused(key));
     for encoding in refused.iter().flat_map(|(_, encodings)| *encodings) {
         for node in &cluster.nodes {
             assert_eq!(node.send(get(&path(encoding))).await.status, 400, "{encoding}");
