@@ -58,6 +58,19 @@ impl StatedFreshness {
             allows_default_windows: directives.s_maxage.is_none(),
         }
     }
+
+    /// Returns the shorter of each time that either states.
+    #[must_use]
+    pub fn limited_by(self, other: Self) -> Self {
+        let shorter = |own: Option<Duration>, other: Option<Duration>| own.into_iter().chain(other).min();
+        Self {
+            lifetime: shorter(self.lifetime, other.lifetime),
+            shortest_lifetime: shorter(self.shortest_lifetime, other.shortest_lifetime),
+            stale_while_revalidate: shorter(self.stale_while_revalidate, other.stale_while_revalidate),
+            stale_if_error: shorter(self.stale_if_error, other.stale_if_error),
+            allows_default_windows: self.allows_default_windows && other.allows_default_windows,
+        }
+    }
 }
 
 /// Returns the lifetime that `Expires` sets. An invalid date, such as `0` or `-1`, means already expired (section 5.3).

@@ -1,7 +1,8 @@
 //! Code that Larder's crates share for calling other servers and for files. It knows nothing of keys, groups or nodes.
 //!
-//! Each public module except `causes`, `der` and `private_files` is behind a feature of the same name, and `freshness`
-//! comes with `headers`. The crate is internal: its API is hidden from rustdoc, and may change in any release.
+//! Each public module except `causes`, `der`, `pattern` and `private_files` is behind a feature of the same name, and
+//! `freshness` and `sharing` come with `headers`. The crate is internal: its API is hidden from rustdoc, and may change
+//! in any release.
 
 #![doc(hidden)]
 #![forbid(unsafe_code)]
@@ -19,7 +20,10 @@ pub mod freshness;
 pub mod headers;
 #[cfg(feature = "keys")]
 pub mod keys;
+pub mod pattern;
 pub mod private_files;
+#[cfg(feature = "headers")]
+pub mod sharing;
 #[cfg(feature = "tls")]
 pub mod tls;
 #[cfg(feature = "tls")]

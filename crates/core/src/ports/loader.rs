@@ -139,6 +139,12 @@ pub trait Loader: Send + Sync + 'static {
         true
     }
 
+    /// Returns the names of the cookies that have lately kept one of the origin's responses from being cached.
+    #[doc(hidden)]
+    fn blocking_cookies(&self) -> Option<String> {
+        None
+    }
+
     /// Returns whether the origin decides for each value whether it may be served stale. A written value then never is,
     /// unless it has been read back.
     fn sets_stale_windows(&self) -> bool {

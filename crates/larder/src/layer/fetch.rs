@@ -7,6 +7,7 @@ use futures_util::future::join;
 use http::{HeaderMap, HeaderValue, Method, Response, StatusCode, header};
 use http_body::Body;
 use larder_net::freshness::is_failure;
+use larder_net::sharing;
 
 use super::{
     CacheBody, CacheLayer,
@@ -323,7 +324,7 @@ impl PageRequest {
         if self.rules.has_authorization && !self.cache.policy.stores_authorized(headers, now_ms) {
             return Err(MissReason::Authorization);
         }
-        rules::vary(headers).ok_or(MissReason::Vary)?;
+        sharing::vary(headers).ok_or(MissReason::Vary)?;
         if self.rules.has_cookie && !self.cache.policy.stores_with_cookie(headers, now_ms) {
             return Err(MissReason::Cookie);
         }

@@ -9,6 +9,7 @@ use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, header, reque
 use larder_net::{
     freshness::{StatedFreshness, date, expires_after},
     headers::{CacheControl, age, list, remove_hop_by_hop},
+    sharing::{Prohibition, cache_control, check_prohibitions, targeted_directives, vary},
 };
 
 use super::{
@@ -242,7 +243,12 @@ impl StoragePolicy {
         if is_overridden {
             stated = StatedFreshness::new(&directives, None);
         }
-        check_prohibitions(&directives, response)?;
+        // `drop_set_cookie` has already removed the cookies that don't count, because a stored one would be replayed.
+        check_prohibitions(&directives, response, |_| false).map_err(|prohibition| match prohibition {
+            Prohibition::Private => MissReason::Private,
+            Prohibition::NoStore => MissReason::NoStore,
+            Prohibition::SetCookie => MissReason::SetCookie,
+        })?;
         if !is_overridden && !self.caches_errors && self.caches_as_error(status, rule) {
             return Err(MissReason::Status);
         }
@@ -392,21 +398,6 @@ fn allows_authorization(directives: &CacheControl) -> bool {
     directives.public || directives.must_revalidate || directives.s_maxage.is_some()
 }
 
-/// Fails if a response must not be stored, whatever its lifetime.
-fn check_prohibitions(directives: &CacheControl, response: &HeaderMap) -> Result<(), MissReason> {
-    if directives.private {
-        return Err(MissReason::Private);
-    }
-    if directives.no_store {
-        return Err(MissReason::NoStore);
-    }
-    // The RFC allows storing a cookie, but that would give one client's session to the others.
-    if response.contains_key(header::SET_COOKIE) {
-        return Err(MissReason::SetCookie);
-    }
-    Ok(())
-}
-
 /// Returns when a response's age was zero, by its `Age` or its `Date`, whichever makes it older (section 4.2.3).
 fn generated_ms(response: &HeaderMap, handled_ms: Range<u64>) -> u64 {
     let by_age = match age(response) {
@@ -416,23 +407,6 @@ fn generated_ms(response: &HeaderMap, handled_ms: Range<u64>) -> u64 {
     };
     let by_date = date(response).and_then(|date| date.duration_since(UNIX_EPOCH).ok());
     by_age.min(by_date.map_or(handled_ms.end, millis))
-}
-
-/// Returns the directives that a response has for caches like this one, in place of its `Cache-Control` (RFC 9213).
-fn targeted_directives(response: &HeaderMap) -> Option<CacheControl> {
-    let read = |name| {
-        let found = cache_control(response, &HeaderName::from_static(name));
-        let states_lifetime = found.max_age.is_some() || found.s_maxage.is_some();
-        let forbids_reuse = found.no_store || found.no_cache || found.private;
-        (states_lifetime || forbids_reuse).then_some(found)
-    };
-    let targeted = read("cdn-cache-control").or_else(|| read("surrogate-control"))?;
-    // The RFC would let these headers override `private`. But they are often set for a whole site, while `private`
-    // marks one personal page.
-    if CacheControl::parse(response).private {
-        return None;
-    }
-    Some(targeted)
 }
 
 /// Returns how long a response stays in the cache.
@@ -486,11 +460,6 @@ pub(super) fn is_current(validator: &HeaderValue, response: &HeaderMap, coding: 
     coding == BodyCoding::AsSent && response.get(header::LAST_MODIFIED) == Some(validator)
 }
 
-/// Returns the request headers that a response depends on, or `None` if no other request can match (section 4.1).
-pub(super) fn vary(response: &HeaderMap) -> Option<Vec<HeaderName>> {
-    list(response, &header::VARY).map(|name| HeaderName::from_bytes(name).ok().filter(|name| name != "*")).collect()
-}
-
 /// Returns the headers to store for a response that arrives at `now_ms`.
 pub(super) fn stored_headers(response: &HeaderMap, now_ms: u64) -> HeaderMap {
     let mut stored = response.clone();
@@ -522,15 +491,6 @@ pub(super) fn is_not_modified(request: &HeaderMap, status: StatusCode, response:
     let Some(since) = strict_date(request, &header::IF_MODIFIED_SINCE) else { return false };
     let modified = strict_date(response, &header::LAST_MODIFIED).or_else(|| strict_date(response, &header::DATE));
     modified.is_some_and(|modified| modified <= since)
-}
-
-/// A typo may hide directives, so the layer stores nothing on a malformed header.
-fn cache_control(headers: &HeaderMap, name: &HeaderName) -> CacheControl {
-    let mut directives = CacheControl::parse_header(headers, name);
-    if directives.is_malformed {
-        directives.no_store = true;
-    }
-    directives
 }
 
 /// Parses a date for a condition, which must be ignored unless it is a valid HTTP date (RFC 9110, section 13.1.3).

@@ -8,11 +8,11 @@ use bytes::Bytes;
 use http::{HeaderMap, HeaderName, header};
 use larder_core::{Error, ErrorKind};
 use larder_net::headers::list;
+use larder_net::sharing;
 use ring::rand::{SecureRandom, SystemRandom};
 
 use super::{
     entry::{EntryKey, KeyInput},
-    rules,
     site::PageRule,
 };
 
@@ -114,7 +114,7 @@ impl VariantPath {
         response: &HeaderMap,
         suits_all_encodings: bool,
     ) -> Result<Option<VariantIndex>, Error> {
-        let mut varied = rules::vary(response).unwrap_or_default();
+        let mut varied = sharing::vary(response).unwrap_or_default();
         if suits_all_encodings {
             varied.retain(|name| name != header::ACCEPT_ENCODING);
         }

@@ -4,12 +4,13 @@ use std::time::{Duration, SystemTime};
 
 use http::{
     HeaderMap,
-    header::{CACHE_CONTROL, EXPIRES, VARY},
+    header::{CACHE_CONTROL, EXPIRES},
 };
 use larder_core::{Reuse, Value};
 use larder_net::{
     freshness::{StatedFreshness, expires_after},
-    headers::{CacheControl, age, list},
+    headers::{CacheControl, age},
+    sharing::targeted_directives,
 };
 
 /// How far a response's caching directives apply to Larder's own cache.
@@ -22,7 +23,7 @@ pub(super) enum CacheControlUse {
     Decides,
 }
 
-/// The caching rules set by a response's `Cache-Control`, `Expires` and `Age` headers.
+/// The caching rules set by a response's `Cache-Control`, `Expires` and `Age`, and by its headers for CDNs.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub(super) struct CachePolicy {
     /// How long Larder may cache the response, or `None` if the headers don't specify it.
@@ -44,15 +45,10 @@ impl CachePolicy {
         Self { ttl: zero, reuse, max_age_seconds: Some(0) }
     };
 
-    /// Returns whether the response with these rules and `headers` is meant for one client. `Vary: *` matches no other
-    /// request (section 4.1).
-    pub(super) fn is_private(&self, headers: &HeaderMap) -> bool {
-        self.reuse.no_store || list(headers, &VARY).any(|name| name == b"*")
-    }
-
-    /// Parses the headers. Returns `None` if both `Cache-Control` and `Expires` are missing.
+    /// Parses the headers. Returns `None` if none of them says anything about caching.
     pub(super) fn from_headers(headers: &HeaderMap, usage: CacheControlUse) -> Option<Self> {
-        if !headers.contains_key(CACHE_CONTROL) && !headers.contains_key(EXPIRES) {
+        let targeted = targeted_directives(headers);
+        if !headers.contains_key(CACHE_CONTROL) && !headers.contains_key(EXPIRES) && targeted.is_none() {
             return None;
         }
         let directives = CacheControl::parse(headers);
@@ -60,7 +56,11 @@ impl CachePolicy {
         let now = SystemTime::now();
         // A value stores its lifetime in whole seconds.
         let expires = expires_after(headers, now).map(|lifetime| Duration::from_secs(lifetime.as_secs()));
-        let stated = StatedFreshness::new(&directives, expires);
+        let mut stated = StatedFreshness::new(&directives, expires);
+        // A site gives its CDN a long lifetime because it purges the CDN, but it may not know of Larder.
+        if let Some(targeted) = targeted {
+            stated = stated.limited_by(StatedFreshness::new(&targeted, None));
+        }
 
         let age = age(headers).unwrap_or_default();
         let remaining = |lifetime: Duration| lifetime.saturating_sub(age);

@@ -41,6 +41,10 @@ impl Loader for HttpOrigin {
         previous_release::accepts(self, value, age, was_put)
     }
 
+    fn blocking_cookies(&self) -> Option<String> {
+        self.privacy.blocking_cookies()
+    }
+
     fn address(&self) -> Option<&str> {
         Some(self.url.authority())
     }
@@ -126,7 +130,7 @@ impl HttpOrigin {
             drain(body).await;
             count += 1;
             let policy = self.policy(&head.headers);
-            redirected.is_private |= policy.is_private(&head.headers);
+            redirected.is_private |= self.is_private(&head.headers);
             redirected.no_store |= policy.reuse.no_store;
             let (ttl, is_permanent) = (policy.ttl, matches!(head.status.as_u16(), 301 | 308));
             if ttl.is_some() || !is_permanent {
@@ -161,15 +165,16 @@ impl HttpOrigin {
     /// Turns a final response into the result of the load.
     async fn interpret(&self, response: Response<Incoming>, len_max: usize) -> Result<Loaded, Error> {
         let (head, body) = response.into_parts();
-        let (status, policy) = (head.status, self.policy(&head.headers));
+        let status = head.status;
+        let redirected = head.extensions.get().copied().unwrap_or_default();
+        let policy = || self.apply_privacy(self.policy(&head.headers), &head.headers, redirected);
         if matches!(status.as_u16(), 200 | 203 | 204) && !self.is_not_found(status) {
             let value = self.read_value(&head, body, len_max).await?;
-            let redirected = head.extensions.get().copied().unwrap_or_default();
-            return self.describe(value, &head.headers, self.apply_privacy(policy, &head.headers, redirected));
+            return self.describe(value, &head.headers, policy());
         }
         let text = drain(body).await;
         if self.is_not_found(status) {
-            return Ok(Loaded { found: Found::Nothing, ttl: policy.ttl });
+            return Ok(Loaded { found: Found::Nothing, ttl: policy().ttl });
         }
         let error = with_body(self.origin_error(format_args!("answered {status}: see its log")), &text);
         if let Some(after) = requested_pause(status, &head.headers) {
@@ -214,14 +219,19 @@ impl HttpOrigin {
 
     /// Keeps a value from being shared if its response, or a redirect to it, is meant for one client.
     fn apply_privacy(&self, policy: CachePolicy, headers: &HeaderMap, redirected: Redirected) -> CachePolicy {
-        let is_private = redirected.is_private || policy.is_private(headers);
-        if is_private && self.cache_control != CacheControlUse::Ignored {
+        // A 304 need not repeat the `no-store` that `policy` has from the cached value.
+        let was_private = policy.reuse.no_store && self.cache_control != CacheControlUse::Ignored;
+        if redirected.is_private || was_private || self.is_private(headers) {
             return CachePolicy::PRIVATE;
         }
         CachePolicy {
             reuse: Reuse { no_store: policy.reuse.no_store || redirected.no_store, ..policy.reuse },
             ..policy
         }
+    }
+
+    fn is_private(&self, headers: &HeaderMap) -> bool {
+        self.cache_control != CacheControlUse::Ignored && self.privacy.is_private(headers)
     }
 
     /// Reduces the response's caching directives to those that the configuration honours.

@@ -7,6 +7,7 @@ pub(crate) mod gzip;
 mod load;
 mod metadata;
 mod previous_release;
+mod privacy;
 mod redirect;
 mod reserved;
 pub(crate) mod resolution;
@@ -33,8 +34,8 @@ use larder_net::tls::Identity;
 use tokio::time::timeout;
 
 use self::{
-    cache_policy::CacheControlUse, client::Client, metadata::MetadataHeaders, redirect::RedirectRules,
-    url_template::UrlTemplate,
+    cache_policy::CacheControlUse, client::Client, metadata::MetadataHeaders, privacy::PrivacyCheck,
+    redirect::RedirectRules, url_template::UrlTemplate,
 };
 use crate::{ConfigError, definition::Source, tls::TlsUsage};
 
@@ -59,6 +60,7 @@ const DRAIN_TIME_MAX: Duration = Duration::from_millis(100);
 pub struct HttpConfig {
     url: String,
     cache_control: CacheControlUse,
+    ignore_cookies: Vec<String>,
     headers: Vec<(String, String)>,
     ca_file: Option<PathBuf>,
     cert_file: Option<PathBuf>,
@@ -74,16 +76,18 @@ pub struct HttpConfig {
 impl HttpConfig {
     /// Creates a configuration for an `http` or `https` URL with `{key}` in its path or query.
     ///
-    /// Keys are percent-encoded except for RFC 3986's unreserved characters, so arbitrary bytes arrive intact. A key
-    /// that would put a `..` segment into the path is invalid, because servers such as nginx resolve it even if it is
-    /// encoded. A user and password in the URL are sent as basic authentication.
+    /// Keys are percent-encoded except for RFC 3986's unreserved characters, so arbitrary bytes arrive intact. In the
+    /// path, a key is invalid if it has a `..` segment or may name a collection, like `.`, `/` and `a/`, because
+    /// servers such as nginx resolve those even if they are encoded. A user and password in the URL are sent as basic
+    /// authentication.
     ///
     /// `{+key}` instead keeps the `/`, `?`, `&`, `=` and `%XX` of a key, so that keys are paths with queries. A key
-    /// that would leave the URL's path is invalid.
+    /// may then end with a slash, but is still invalid unless it names something below the URL's path.
     pub fn new(url: impl Into<String>) -> Self {
         Self {
             url: url.into(),
             cache_control: CacheControlUse::Shortens,
+            ignore_cookies: Vec::new(),
             headers: Vec::new(),
             ca_file: None,
             cert_file: None,
@@ -101,13 +105,23 @@ impl HttpConfig {
     /// RFC 5861).
     ///
     /// By default they determine how long a value is cached and served stale, but can only shorten the ttl that the
-    /// group states. A response goes to only one caller if it is `private` or `no-store`, or has `Vary: *`.
+    /// group states. `CDN-Cache-Control` and `Surrogate-Control` can restrict that further. A response goes to only
+    /// one caller if any of these headers says `private` or `no-store`, if it has `Vary: *`, or if it sets a cookie
+    /// that is not [ignored](Self::ignore_cookies).
     ///
     /// With `true`, the origin can also lengthen the group's lifetimes. With `false`, every response is cached for all
     /// callers, even a private one. The origin's restrictions on caching by clients always apply.
     #[must_use]
     pub const fn respect_cache_control(mut self, respect: bool) -> Self {
         self.cache_control = if respect { CacheControlUse::Decides } else { CacheControlUse::Ignored };
+        self
+    }
+
+    /// Sets the cookies that don't make a response private, such as a load balancer's. In a name, `*` stands for any
+    /// text. No cookie is ever passed on to a caller.
+    #[must_use]
+    pub fn ignore_cookies(mut self, names: impl IntoIterator<Item: Into<String>>) -> Self {
+        self.ignore_cookies = names.into_iter().map(Into::into).collect();
         self
     }
 
@@ -193,6 +207,7 @@ impl HttpConfig {
     pub fn check(&self) -> Result<(), ConfigError> {
         UrlTemplate::parse(&self.url)?;
         check_not_found_statuses(&self.not_found_statuses)?;
+        PrivacyCheck::new(&self.ignore_cookies)?;
         RedirectRules::new(self.follow_redirects, &self.redirect_hosts)?;
         MetadataHeaders::new(&self.keep_headers, self.tags_header.as_deref())?;
         client_identity(self.cert_file.as_deref(), self.key_file.as_deref())?;
@@ -274,6 +289,7 @@ pub struct HttpOrigin {
     url: UrlTemplate,
     headers: HeaderMap,
     cache_control: CacheControlUse,
+    privacy: PrivacyCheck,
     reads_back: bool,
     not_found_statuses: Vec<u16>,
     redirects: RedirectRules,
@@ -316,6 +332,7 @@ impl HttpOrigin {
             url,
             headers,
             cache_control: config.cache_control,
+            privacy: PrivacyCheck::new(&config.ignore_cookies)?,
             reads_back: config.reads_back,
             not_found_statuses: config.not_found_statuses,
             redirects,

@@ -99,6 +99,10 @@ impl Loader for Replaceable<dyn Loader> {
         self.get().accepts_from_previous_release(value, age, was_put)
     }
 
+    fn blocking_cookies(&self) -> Option<String> {
+        self.get().blocking_cookies()
+    }
+
     fn sets_stale_windows(&self) -> bool {
         self.get().sets_stale_windows()
     }

@@ -14,6 +14,7 @@ use super::{
     document::{RawEntry, RawValue},
     effective::{hide_in_url, show_table},
     error::ValidationErrors,
+    proxy::patterns::NAMES,
     section::{Default, KeyDefinition, KeyPresence, Mandatory, Optional, Reader, Section, section},
     values::{
         containers::{List, NameMap},
@@ -112,6 +113,9 @@ section! {
         /// `true`, it can also lengthen the group's `ttl` and stale windows. With `false`, every response is cached for
         /// all clients, even a private one.
         respect_cache_control: Option<bool> = Boolean, Optional("it applies, but can only shorten the group's lifetimes");
+        /// The cookies that don't make a response [private](../concepts/origins.md#private-responses), such as a load
+        /// balancer's. `*` stands for any text.
+        ignore_cookies: Vec<String> = NAMES, Default("[]");
         /// Headers to send with each request, such as `headers = { authorization = "env:ORIGIN_TOKEN" }`. `host`
         /// selects a virtual host.
         headers: BTreeMap<String, Secret> = NameMap {

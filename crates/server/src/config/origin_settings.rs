@@ -45,6 +45,7 @@ impl HttpOriginConfig {
             .not_found_statuses(self.not_found_statuses.iter().copied())
             .follow_redirects(self.follow_redirects)
             .redirect_hosts(&self.redirect_hosts)
+            .ignore_cookies(&self.ignore_cookies)
             .keep_headers(&self.keep_headers)
             .read_back(self.read_back);
         http = with_file(http, &self.ca_file, HttpConfig::ca_file);

@@ -235,6 +235,13 @@ impl Group {
         self.0.parts.origin.get()?.loader().unknown_spellings().filter(|_| !self.config().has_one_spelling)
     }
 
+    /// Returns the names of the cookies that have lately kept one of the origin's responses from being cached.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn blocking_cookies(&self) -> Option<String> {
+        self.0.parts.origin.get()?.loader().blocking_cookies()
+    }
+
     /// Returns whether a lost value can be made again, so that its loss is no error.
     #[doc(hidden)]
     #[must_use]

@@ -1,11 +1,10 @@
 //! [`MissReason`]: why the cache did not answer a request.
 
 use http::{Response, header};
+use larder_net::sharing;
 
 use super::names::{cookie_names, parameter_names, unknown_header_names};
-use crate::layer::{
-    CacheLayer, entry::LayerEntry, exchange::PageRequest, lookup::EntryLookup, rules, site::filter::cookies,
-};
+use crate::layer::{CacheLayer, entry::LayerEntry, exchange::PageRequest, lookup::EntryLookup, site::filter::cookies};
 
 /// Why the cache did not answer a request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -133,7 +132,7 @@ impl PageRequest {
         if !self.cache.policy.is_proxy {
             return;
         }
-        let stated = rules::vary(response.headers());
+        let stated = sharing::vary(response.headers());
         // A header that the request lacks is not what sets it apart from the others.
         let varied = stated.iter().flatten().chain(&self.rule().actions.vary);
         let varied = Vec::from_iter(varied.filter(|name| self.request.headers.contains_key(*name)));

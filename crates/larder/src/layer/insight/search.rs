@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use http::header;
 use larder_core::{Value, store::Tag};
+use larder_net::sharing;
 use serde_json::json;
 
 use super::labels::read_label;
@@ -12,7 +13,6 @@ use crate::{
         CacheLayer,
         entry::{BodyCoding, LayerEntry},
         rule_changes::PageFit,
-        rules,
     },
     page_tags,
 };
@@ -90,7 +90,7 @@ fn describe(cache: &CacheLayer, value: &Value, show: impl Fn(&[u8]) -> String) -
         "scheme": label.scheme,
         "language": label.language,
         "encoding": encoding,
-        "vary": Vec::from_iter(rules::vary(&page.headers).iter().flatten().map(ToString::to_string)),
+        "vary": Vec::from_iter(sharing::vary(&page.headers).iter().flatten().map(ToString::to_string)),
         "status": page.status.as_u16(),
         "len": value.len(),
         "age_ms": now_ms.saturating_sub(page.freshness.generated_ms),

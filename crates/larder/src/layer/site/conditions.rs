@@ -3,11 +3,12 @@
 use std::{borrow::Cow, cell::OnceCell};
 
 use http::{HeaderMap, HeaderName, request::Parts};
+use larder_net::pattern::StarPattern;
 use percent_encoding::percent_decode_str;
 
 use super::{
     paths::{PathPatterns, PathReadings},
-    patterns::{MatchWidth, NamePatterns, StarPattern},
+    patterns::{MatchWidth, NamePatterns},
 };
 use crate::layer::{entry::KeyInput, target};
 

@@ -5,9 +5,10 @@
 
 use std::iter;
 
+use larder_net::pattern::StarPattern;
 use percent_encoding::percent_decode;
 
-use super::patterns::{MatchWidth, StarPattern};
+use super::patterns::MatchWidth;
 
 type ReadingStep = fn(&[u8]) -> Vec<u8>;
 

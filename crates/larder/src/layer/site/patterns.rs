@@ -1,5 +1,7 @@
 //! [`NamePatterns`]: lists of names in which `*` stands for any text.
 
+use larder_net::pattern::StarPattern;
+
 use crate::layer::entry::KeyInput;
 
 /// Which way a condition errs if a request can be read in more than one way.
@@ -25,49 +27,6 @@ impl MatchWidth {
         let is_literal =
             self == Self::Narrow || matches!(pattern, ".*" | "/.*" | "*/.*" | "/.*/*") || pattern.contains("*.*");
         if is_literal { pattern.to_owned() } else { pattern.replace(".*", "*") }
-    }
-}
-
-/// One pattern, as the pieces around its stars.
-#[derive(Clone, PartialEq, Debug)]
-pub(super) struct StarPattern(Vec<Vec<u8>>);
-
-impl StarPattern {
-    pub(super) fn new(pattern: &str) -> Self {
-        Self(pattern.split('*').map(Vec::from).collect())
-    }
-
-    pub(super) fn map_pieces(&self, change: impl Fn(&[u8]) -> Vec<u8>) -> Self {
-        Self(self.0.iter().map(|piece| change(piece)).collect())
-    }
-
-    /// Returns the text before the first star and after the last.
-    pub(super) fn ends(&self) -> (&[u8], &[u8]) {
-        (&self.0[0], &self.0[self.0.len() - 1])
-    }
-
-    pub(super) fn matches(&self, name: &[u8]) -> bool {
-        self.matches_with(name, |text, piece| text == piece)
-    }
-
-    pub(super) fn matches_in_any_case(&self, name: &[u8]) -> bool {
-        self.matches_with(name, <[u8]>::eq_ignore_ascii_case)
-    }
-
-    #[inline]
-    fn matches_with(&self, name: &[u8], is_equal: impl Fn(&[u8], &[u8]) -> bool) -> bool {
-        let [first, inner @ .., last] = &*self.0 else { return is_equal(name, &self.0[0]) };
-        let Some(middle_len) = name.len().checked_sub(first.len() + last.len()) else { return false };
-        let (start, rest) = name.split_at(first.len());
-        let (mut middle, end) = rest.split_at(middle_len);
-        if !is_equal(start, first) || !is_equal(end, last) {
-            return false;
-        }
-        for piece in inner.iter().filter(|piece| !piece.is_empty()) {
-            let Some(at) = middle.windows(piece.len()).position(|window| is_equal(window, piece)) else { return false };
-            middle = &middle[at + piece.len()..];
-        }
-        true
     }
 }
 
@@ -118,7 +77,7 @@ impl NamePatterns {
 
     /// Returns the patterns other than a bare `*`.
     pub(super) fn names(&self) -> impl Iterator<Item = Vec<u8>> {
-        self.others.iter().map(|pattern| pattern.0.join(&b'*'))
+        self.others.iter().map(StarPattern::text)
     }
 }
 

@@ -1,6 +1,15 @@
 //! Validators and lifetimes: the response headers that decide how long a value is used.
 
+use std::{
+    collections::HashSet,
+    sync::atomic::{AtomicUsize, Ordering},
+};
+
+use futures_util::future::join_all;
+use larder_core::peer::Condition;
+
 use super::*;
+use crate::{behind::TIMEOUT, spellings};
 
 #[tokio::test]
 async fn content_type_and_etag_are_kept() {
@@ -94,6 +103,24 @@ async fn private_response_or_request_body_of_the_previous_release_is_refused() {
 }
 
 #[tokio::test]
+async fn only_cookies_that_are_not_ignored_prevent_caching_and_are_reported() {
+    for (headers, is_cached, reported) in [
+        ("Set-Cookie: AWSALB=1\r\nSet-Cookie: AWSALBCORS=1; Path=/", true, None),
+        ("Set-Cookie: AWSALB=1\r\nSet-Cookie: session=AWSALB", false, Some("\"session\"")),
+        ("Set-Cookie: session=1\r\nCache-Control: private", false, None),
+        ("Set-Cookie: session=1\r\nSurrogate-Control: no-store", false, None),
+    ] {
+        let server = Server::start(move |_| MockResponse::new(&format!("200 OK\r\n{headers}"), "x")).await;
+        let config = HttpConfig::new(format!("http://{}/{{key}}", server.addr())).ignore_cookies(["AWSALB*"]);
+        let origin = HttpOrigin::new(config).unwrap();
+        assert_eq!(load(&origin, "k").await.unwrap().ttl.is_none(), is_cached, "{headers}");
+        assert_eq!(origin.blocking_cookies().as_deref(), reported, "{headers}");
+    }
+    let error = HttpConfig::new("http://origin/{key}").ignore_cookies(["a=b"]).check().unwrap_err();
+    assert_eq!(error.setting(), "ignore_cookies");
+}
+
+#[tokio::test]
 async fn client_lifetime_applies_even_if_cache_control_is_ignored() {
     let cache_control = "max-age=60, stale-while-revalidate=9, stale-if-error=8";
     let server = Server::start(move |received| match received.target() {
@@ -170,7 +197,12 @@ async fn response_for_one_client_is_private_unless_cache_control_is_ignored() {
         ("Cache-Control: private, max-age=60", true),
         ("Cache-Control: no-store", true),
         ("Cache-Control: max-age=60\r\nVary: Accept, *", true),
-        ("Set-Cookie: balancer=1", false),
+        ("Set-Cookie: session=1\r\nCache-Control: public, max-age=60", true),
+        ("Surrogate-Control: no-store", true),
+        ("CDN-Cache-Control: private\r\nCache-Control: max-age=60", true),
+        ("CDN-Cache-Control: max-age=60\r\nCache-Control: no-store", true),
+        ("Cache-Control: public; max-age=60", true),
+        ("Surrogate-Control: content=\"ESI/1.0\"", false),
         ("Cache-Control: no-cache\r\nVary: Accept", false),
     ] {
         let server = Server::start(move |received| match received.target() {
@@ -189,6 +221,52 @@ async fn response_for_one_client_is_private_unless_cache_control_is_ignored() {
             assert_eq!(is_uncached && value.reuse().no_store, is_private, "{name}: {header}");
             assert_eq!(load(&ignoring, name).await.unwrap().ttl, None, "{name}: {header}");
         }
+    }
+}
+
+#[tokio::test]
+async fn cookie_on_a_304_or_on_the_way_to_a_404_prevents_caching() {
+    let server = Server::start(|received| match received.target() {
+        "/same" => MockResponse::Keep(b"HTTP/1.1 304 Not Modified\r\nSet-Cookie: session=1\r\n\r\n".into()),
+        "/missing" => MockResponse::new("404 Not Found\r\nSet-Cookie: session=1", ""),
+        "/moved" => MockResponse::new("301 Moved\r\nLocation: /gone\r\nSet-Cookie: session=1", ""),
+        _ => MockResponse::new("404 Not Found", ""),
+    })
+    .await;
+    let config = HttpConfig::new(format!("http://{}/{{key}}", server.addr())).follow_redirects(1);
+    let origin = HttpOrigin::new(config).unwrap();
+    let renewed = revalidate(&origin, "same", Value::new("x").with_validator("\"1\"")).await.unwrap();
+    assert_eq!((renewed.ttl, value(renewed).reuse().no_store), (Some(Duration::ZERO), true));
+    for name in ["missing", "moved"] {
+        assert_eq!(load(&origin, name).await.unwrap(), Loaded::nothing().with_ttl(Duration::ZERO), "{name}");
+    }
+}
+
+#[tokio::test]
+async fn headers_for_cdns_shorten_the_lifetime_but_do_not_extend_it() {
+    for (headers, seconds) in [
+        ("CDN-Cache-Control: max-age=5\r\nCache-Control: max-age=60", 5),
+        ("CDN-Cache-Control: max-age=600\r\nCache-Control: max-age=60", 60),
+        ("Surrogate-Control: no-cache\r\nCache-Control: max-age=60", 0),
+        ("Surrogate-Control: max-age=30\r\nAge: 10", 20),
+    ] {
+        let server = Server::start(move |_| MockResponse::new(&format!("200 OK\r\n{headers}"), "x")).await;
+        assert_eq!(load(&origin(&server), "k").await.unwrap().ttl, Some(Duration::from_secs(seconds)), "{headers}");
+    }
+}
+
+#[tokio::test]
+async fn response_with_a_cookie_reaches_one_caller_also_after_a_write() {
+    let tokens = AtomicUsize::new(0);
+    let server = Server::start(move |_| {
+        MockResponse::new("200 OK\r\nSet-Cookie: session=1", tokens.fetch_add(1, Ordering::Relaxed).to_string())
+    })
+    .await;
+    let nodes = spellings::start(None, || origin(&server)).await;
+    nodes[0].group.put("written", Value::from("v"), None, Condition::Always, TIMEOUT).await.unwrap();
+    for name in ["written", "loaded"] {
+        let answers = join_all(nodes.iter().cycle().take(12).map(|node| node.get(name))).await;
+        assert_eq!(answers.iter().flatten().collect::<HashSet<_>>().len(), 12, "{name}");
     }
 }
 

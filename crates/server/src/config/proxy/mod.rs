@@ -2,7 +2,7 @@
 
 mod mistakes;
 mod page_rules;
-mod patterns;
+pub(super) mod patterns;
 
 use std::{
     collections::BTreeMap,

@@ -28,7 +28,7 @@ const SIGNS_IN_NAMES: [&str; 12] = ["+", "(", "{", "\"", "'", "[a-", "[A-", "[0-
 /// The same for the value of a header, which may well have a plus or parentheses.
 const SIGNS_IN_HEADERS: [&str; 9] = [" .*", ":.*", ".+", "(.", "(?", "]+", "[a-", "[A-", "[0-"];
 
-pub(super) const NAMES: List<CheckedText> =
+pub(in crate::config) const NAMES: List<CheckedText> =
     list(r#"a name in which * stands for any text, such as "utm_*", and no regular expression"#, |text| {
         !text.is_empty() && !text.contains([' ', '=', ';', ',', '&', '?', '^', '|', '\\'])
     });

@@ -361,6 +361,9 @@ impl NodeCheck<'_> {
             let successes = calls.iter().map(|calls| calls.results.of(RequestResult::Ok).sum()).sum();
             self.failures(FindingKind::Origin.of_group(group), failures, Some(successes));
         }
+        if let Some(names) = group.blocking_cookies() {
+            self.found(FindingKind::Cookies.of_group(group), 1, Some(format!("the latest has set {names}")));
+        }
         if let Some(reason) = group.unknown_spellings() {
             self.found(FindingKind::Spellings.of_group(group), 1, Some(reason.to_owned()));
         }

@@ -53,6 +53,7 @@ pub(super) enum FindingKind {
     Flush,
     DeadLetters,
     Copies,
+    Cookies,
     Spellings,
     RedirectLoop,
     Purges,
@@ -73,7 +74,7 @@ impl FindingKind {
     /// Each kind with its label in the metrics and its alert. A doubtful setting is no reason for an alert, nor is
     /// a wait that ends by itself. A purge fails because of a setting, and an invalidation waits for a member that has its
     /// own alert. etcd and Consul have their own alerts.
-    const KNOWN: [(Self, &str, &str); 38] = [
+    const KNOWN: [(Self, &str, &str); 39] = [
         (Self::Clock, "clock", ""),
         (Self::Registry, "registry", ""),
         (Self::EtcdQuota, "etcd_quota", ""),
@@ -104,6 +105,7 @@ impl FindingKind {
         (Self::DeadLetters, "dead_letters", "LarderDeadLetters"),
         (Self::Copies, "copies", "LarderCopiesMissing"),
         (Self::Sharding, "sharding", ""),
+        (Self::Cookies, "cookies", ""),
         (Self::Spellings, "spellings", ""),
         (Self::RedirectLoop, "redirect_loop", ""),
         (Self::Purges, "purges", ""),
@@ -139,6 +141,9 @@ impl FindingKind {
         }
         if self == Self::Spellings {
             return format!("{MANUAL}/origins/sql.md#keys-and-their-spellings");
+        }
+        if self == Self::Cookies {
+            return format!("{MANUAL}/concepts/origins.md#private-responses");
         }
         if self == Self::RedirectLoop {
             return format!("{MANUAL}/proxy.md#a-load-balancer");
@@ -268,6 +273,9 @@ impl FindingKind {
             Self::Spellings => {
                 "A write invalidates only its own spelling. Have your clients use one spelling, or compare the key directly with a column in `select` and `delete`."
             }
+            Self::Cookies => {
+                "If the response is the same for everyone, as with a load balancer's cookie, list the cookie in the origin's `ignore_cookies`. Otherwise have the origin send `Cache-Control: private`. This notice ends 5 minutes after the last one."
+            }
             Self::RedirectLoop => {
                 "If the sender is your load balancer, list it in `proxy.trusted_proxies`, so that the application learns that visitors use HTTPS. This notice ends 10 minutes after the last one."
             }
@@ -379,6 +387,9 @@ impl Finding {
             }
             FindingKind::Invalidations => format!("The group {name} has {}", counted("undelivered invalidation")),
             FindingKind::Spellings => format!("Several spellings of a key may match one row in {name}"),
+            FindingKind::Cookies => {
+                format!("Responses from the origin of {name} are not cached, because they set a cookie")
+            }
             FindingKind::RedirectLoop => "Pages redirect to themselves, because of `proxy.trusted_proxies`".to_owned(),
             FindingKind::Purges => format!("The proxy could not carry out {}", counted("purge")),
             FindingKind::BufferFiles => "The proxy can't write its temporary files".to_owned(),
@@ -495,6 +506,7 @@ mod tests {
                                 | FindingKind::Invalidations
                                 | FindingKind::Purges
                                 | FindingKind::BufferFiles
+                                | FindingKind::Cookies
                                 | FindingKind::Sharding
                                 | FindingKind::Spellings
                                 | FindingKind::UpdatesRefused

@@ -1,12 +1,15 @@
 //! Causes each problem, checks that the console reports it in time, fixes it, and checks that the report clears.
 
 use futures_util::{FutureExt, future::join_all};
+use http::{HeaderValue, StatusCode, header::SET_COOKIE};
 use larder_testkit::{
     certificates::{Authority, YEAR},
     daemon::config_with_data,
+    http::server::{serve, status},
     poll::poll_every,
     servers::{RedisServer, Server},
 };
+use tokio::net::TcpListener;
 
 use super::*;
 
@@ -275,6 +278,30 @@ async fn rejected_writes_are_a_problem_that_says_that_the_group_is_full() {
     let problem = found.unwrap();
     assert_says(&problem, "summary", "The group g is full");
     assert_says(&problem, "action", "`capacity`");
+}
+
+#[tokio::test]
+async fn cookie_that_prevents_caching_is_named_unless_it_is_ignored() {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let url = format!("http://{}/{{key}}", listener.local_addr().unwrap());
+    tokio::spawn(serve(listener, async |_| {
+        let mut response = status(StatusCode::OK);
+        response.headers_mut().insert(SET_COOKIE, HeaderValue::from_static("route=hunter2"));
+        response
+    }));
+    let node = Daemon::start(&format!(
+        "{FREE_PORTS}[groups.a]\norigin = {{ kind = 'http', url = '{url}', ignore_cookies = ['rout*'] }}\n\
+         [groups.b]\norigin = {{ kind = 'http', url = '{url}' }}\n"
+    ))
+    .await;
+    for group in ["a", "b"] {
+        let response = node.send(request(Method::GET, &format!("/v1/groups/{group}/keys/k"), &[], "")).await;
+        assert_eq!(response.status, 200);
+    }
+    let problem = named(&node, "cookies").await;
+    assert_eq!([&problem["group"], &problem["detail"]], ["b", "the latest has set \"route\""]);
+    assert_says(&problem, "action", "`ignore_cookies`");
+    assert_eq!(node.metric(r#"larder_problems{kind="cookies"}"#).await, 1);
 }
 
 #[tokio::test]
