@@ -48,8 +48,7 @@ impl Store for ObjectOrigin {
             if !content_type.is_none_or(is_valid_header_value) {
                 return Err(UpdateError::refused("the value's content type is not a valid header value"));
             }
-            // A folder is not a value, so there is nothing to delete.
-            if update.change == Change::Delete && self.is_webdav() && self.has_members(&name).await? {
+            if update.change == Change::Delete && self.is_webdav() && !self.may_be_file(&name).await? {
                 return Ok(());
             }
             if self.replace_local_file(&name, &update).await? {
@@ -74,13 +73,22 @@ impl ObjectOrigin {
         spawn_blocking(move || replace_file(&path, &value, version)).await.map_err(UpdateError::unknown)?
     }
 
-    /// Returns whether `name` is a WebDAV collection that holds anything.
-    async fn has_members(&self, name: &Path) -> Result<bool, UpdateError> {
-        match self.store.list_with_delimiter(Some(name)).await {
-            Ok(members) => Ok(!members.objects.is_empty() || !members.common_prefixes.is_empty()),
-            Err(error) if refuses_listing(&error) => Ok(false),
-            Err(error) => Err(unsent_error(&error)),
+    /// Returns `false` if a WebDAV server has no value to delete under `name`. A folder with members is not a value.
+    async fn may_be_file(&self, name: &Path) -> Result<bool, UpdateError> {
+        let error = match self.store.list_with_delimiter(Some(name)).await {
+            Ok(members) => return Ok(members.objects.is_empty() && members.common_prefixes.is_empty()),
+            Err(error) if refuses_listing(&error) => return Ok(true),
+            Err(error) => error,
+        };
+        // Some servers fail like this for a name that no file can have, such as one that is too long.
+        let may_be_invalid_name = matches!(
+            find_source::<StatusError>(&error),
+            Some(StatusError { status: StatusCode::INTERNAL_SERVER_ERROR, pause: None, .. })
+        );
+        if may_be_invalid_name && matches!(self.fetch_metadata(name).await, Ok(None)) {
+            return Ok(false);
         }
+        Err(unsent_error(&error))
     }
 
     async fn compare_and_write(&self, name: &Path, update: &Update) -> Result<(), UpdateError> {

@@ -163,7 +163,7 @@ pub(crate) async fn newest_change_of_each_key_reaches_origin(origin: &impl Store
             behind.put(key, key.as_bytes(), 4).await;
         }
         let dead = behind.flush_all().await;
-        assert!(dead.len() < keys.len());
+        assert!(keys.iter().any(|key| !dead.contains(key)));
         for key in &keys {
             let expected = (!dead.contains(key)).then_some(key.as_bytes());
             assert_eq!(load_from_origin(origin, key).await.as_deref(), expected, "{}", key.as_bytes().escape_ascii());

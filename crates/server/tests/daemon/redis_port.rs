@@ -196,7 +196,7 @@ async fn metrics_count_connections_commands_and_errors() {
 
 #[tokio::test]
 async fn each_pipelined_get_of_a_private_response_asks_the_origin() {
-    let (origin, key) = (Origin::start().await, "says/private/");
+    let (origin, key) = (Origin::start().await, "says/private/k");
     let config =
         format!("{REDIS_PORT}prefixes = ['g']\n{SHARDED_DATABASES}{}respect_cache_control = true", origin.group(""));
     let cluster = Cluster::start(TransportKind::Grpc, 3, &config).await;

@@ -94,7 +94,7 @@ async fn a_value_that_is_too_large_evicts_nothing() {
     let items = daemon.metric("larder_cache_items").await;
     assert_eq!(items, 100);
     for _ in 0..20 {
-        let origins = daemon.send(get_key(format!("sized/{}/", 2 * MIB))).await;
+        let origins = daemon.send(get_key(format!("sized/{}/k", 2 * MIB))).await;
         assert_eq!(origins.problem().0, 413);
         // The first size exceeds `max_value`. The second only exceeds the group's capacity.
         for len in [17 * MIB, 12 * MIB] {

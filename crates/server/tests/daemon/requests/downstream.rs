@@ -67,7 +67,7 @@ async fn max_age_and_age_both_count_from_the_load_start(transport: TransportKind
 }
 
 async fn each_get_of_a_private_response_asks_the_origin(transport: TransportKind) {
-    let (origin, key) = (Origin::start().await, "says/private/");
+    let (origin, key) = (Origin::start().await, "says/private/k");
     let cluster = Cluster::start(transport, 2, &format!("{}respect_cache_control = true", origin.group(""))).await;
     origin.hold();
     let gets = ConcurrentGets::start(&cluster, &[0, 1], vec![key.to_owned(); 30]).await;

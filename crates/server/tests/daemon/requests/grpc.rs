@@ -87,7 +87,7 @@ async fn an_error_is_the_same_over_grpc_and_http() {
     let cluster = Cluster::start(TransportKind::Grpc, 2, &groups).await;
     let node = &cluster[0];
     let mut client = cache_client(node).await;
-    for key in ["missing", "broken", "sized/2000/", "", &"k".repeat(1025)] {
+    for key in ["missing", "broken", "sized/2000/k", "", &"k".repeat(1025)] {
         let (_, over_http) = node.send(get_key(key)).await.problem();
         assert_eq!(error_kind(client.get(get(key)).await), over_http, "{key}");
     }

@@ -151,8 +151,8 @@ async fn origin_error_reaches_all_waiters_with_one_request_per_flight(transport:
 async fn oversized_origin_value_is_rejected_without_being_read(transport: TransportKind) {
     let origin = Origin::start().await;
     let cluster = Cluster::start(transport, 2, &origin.group("max_value = '64KiB'")).await;
-    let fits = format!("sized/{}/", 64 << 10);
-    for key in [format!("sized/{}/", (64 << 10) + 1), format!("sized/{}/", 64 << 20)] {
+    let fits = format!("sized/{}/k", 64 << 10);
+    for key in [format!("sized/{}/k", (64 << 10) + 1), format!("sized/{}/k", 64 << 20)] {
         for node in &cluster.nodes {
             let response = node.send(get_key(&key)).await;
             assert_eq!(response.problem(), (413, "too-large".to_owned()));
