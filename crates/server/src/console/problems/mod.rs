@@ -271,7 +271,7 @@ impl FindingKind {
                 "Slow clients can occupy the application. Set TMPDIR to a writable directory with room, or set `proxy.buffer_files = 0`."
             }
             Self::Spellings => {
-                "A write invalidates only its own spelling. Have your clients use one spelling, or compare the key directly with a column in `select` and `delete`."
+                "If the group writes or listens, it does not cache such keys. Otherwise an invalidation covers only the spelling that it names. Compare the key directly with a column in `select` and `delete`, or set the group's `one_spelling` if your clients use only one."
             }
             Self::Cookies => {
                 "If the response is the same for everyone, as with a load balancer's cookie, list the cookie in the origin's `ignore_cookies`. Otherwise have the origin send `Cache-Control: private`. This notice ends 5 minutes after the last one."
