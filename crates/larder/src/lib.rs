@@ -91,8 +91,8 @@
 //! Run `cargo run 1`, `cargo run 2` and `cargo run 3` in three terminals. Only the first loads the five users. Stop any
 //! node with Ctrl-C and start it again: still nothing is loaded, because values move with their keys.
 //!
-//! Nodes on several machines also need [`advertise`](NodeBuilder::advertise), `gossip_key`, and `tls` or
-//! [`insecure`](NodeBuilder::insecure). If one is missing, `start` fails and names it.
+//! Nodes on several machines also need [`advertise`](NodeBuilder::advertise), [`cluster`](NodeBuilder::cluster),
+//! `gossip_key`, and `tls` or [`insecure`](NodeBuilder::insecure). If one is missing, `start` fails and names it.
 //!
 //! # Further reading
 //!

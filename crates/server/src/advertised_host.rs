@@ -74,7 +74,9 @@ mod tests {
     #[test]
     fn unreachable_name_is_rejected_with_advice() {
         let gossip = |peer: &str, gossip: &str| {
-            format!("peer = '{peer}'\n[cluster]\ndiscovery = 'gossip'\nmin_members = 1\ngossip = '{gossip}'")
+            format!(
+                "peer = '{peer}'\n[cluster]\nname = 'c'\ndiscovery = 'gossip'\nmin_members = 1\ngossip = '{gossip}'"
+            )
         };
         let all = gossip("0.0.0.0:5274", "0.0.0.0:5275");
         let cases: [(&[&str], &str, &str); 4] = [
@@ -95,7 +97,8 @@ mod tests {
 
     #[test]
     fn possibly_reachable_name_is_accepted() {
-        let all = "peer = '0.0.0.0:5274'\n[cluster]\ndiscovery = 'gossip'\nmin_members = 1\ngossip = '0.0.0.0:5275'";
+        let all = "peer = '0.0.0.0:5274'\n[cluster]\ndiscovery = 'gossip'\nmin_members = 1\nname = 'c'\n\
+                   gossip = '0.0.0.0:5275'";
         let cases: [(&[&str], &str); 6] = [
             (&["10.0.0.1"], all),
             (&["127.0.1.1", "10.0.0.1"], all),

@@ -123,7 +123,8 @@ impl NodeBuilder {
             Discovery::Gossip { socket, seeds } => {
                 super::gossip::check_timeout(self.settings.gossip_timeout)?;
                 let keys = self.settings.gossip_keys.take();
-                let gossip = CheckedGossip::check(socket, seeds, keys, self.settings.is_insecure, &address).await?;
+                let is_insecure = self.settings.is_insecure;
+                let gossip = CheckedGossip::check(socket, seeds, keys, is_insecure, &self.cluster, &address).await?;
                 (listener, me) = self.bind(address)?;
                 gossip.start(self, me.clone(), seed).await?
             }

@@ -29,10 +29,12 @@ impl CheckedGossip {
         seeds: Vec<String>,
         keys: Option<Vec<Vec<u8>>>,
         is_insecure: bool,
+        cluster: &str,
         peer_address: &PeerAddress,
     ) -> Result<Self, Error> {
+        let has_keys = keys.is_some();
         // A cluster that had no key may keep accepting none while it changes over.
-        let may_be_open = is_insecure && keys.is_some();
+        let may_be_open = is_insecure && has_keys;
         let parse = |key: &Vec<u8>| (key != b"none").then(|| parse_key(key)).transpose();
         let keys = keys.map_or(Ok(vec![None]), |keys| keys.iter().map(parse).collect::<Result<Vec<_>, _>>())?;
         let bind = socket.resolve("gossip", UdpSocket::local_addr).await?;
@@ -69,6 +71,13 @@ impl CheckedGossip {
                      .gossip(...) and .listen(...) addresses that it reaches"
                 )));
             }
+        }
+        // An address beyond loopback has passed the check above only with keys.
+        if has_keys && cluster.is_empty() {
+            return Err(invalid(
+                "this cluster would merge with another whose node gets a former member's address: call .cluster(name) \
+                 on all its nodes, with a name such as \"shop-production\". A running cluster can add it node by node",
+            ));
         }
         // A second lookup of a host name could find an address that was not checked.
         let socket = match socket {

@@ -330,8 +330,8 @@ impl NodeBuilder {
     }
 
     /// Sets the cluster name. The node rejects peers from other clusters, such as one that has taken over a dead member's
-    /// address, or one that registers in the same etcd or Consul. Those two require a name, unless the cluster has its
-    /// own prefix or service. Nodes without a name are accepted, so a running cluster can get one node by node.
+    /// address, or one that registers in the same etcd or Consul. Gossip with a key requires a name. So do etcd and
+    /// Consul, unless the cluster has its own prefix or service. A running cluster can get one node by node.
     pub fn cluster(mut self, name: impl Into<Arc<str>>) -> Self {
         self.cluster = name.into();
         self

@@ -118,7 +118,7 @@ impl NodeBuilder {
     /// Finds the members by gossip on the UDP address `bind`. `seeds` are the gossip addresses of some members, and may
     /// include this node's. For no seeds, pass `None::<&str>`.
     ///
-    /// An address beyond loopback needs a [`gossip_key`](Self::gossip_key).
+    /// An address beyond loopback needs a [`gossip_key`](Self::gossip_key) and a [`cluster`](Self::cluster) name.
     #[cfg(feature = "gossip")]
     pub fn gossip(self, bind: impl Display, seeds: impl IntoIterator<Item = impl Display>) -> Self {
         self.discover(Discovery::Gossip { socket: SocketSource::Address(bind.to_string()), seeds: to_strings(seeds) })
@@ -151,7 +151,7 @@ impl NodeBuilder {
     }
 
     /// Sets the secret that encrypts and authenticates gossip: 32 bytes, either raw or in base64 as the daemon takes
-    /// them. All nodes need the same key.
+    /// them. All nodes need the same key, and the same [`cluster`](Self::cluster) name.
     #[cfg(feature = "gossip")]
     pub fn gossip_key(self, key: impl AsRef<[u8]>) -> Self {
         self.gossip_keys([key])

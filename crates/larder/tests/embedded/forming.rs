@@ -28,7 +28,8 @@ async fn first_gets_of_gossiping_nodes_that_start_together_cost_one_load() {
     let (a, b) = (UdpSocket::bind(ANY_PORT).await.unwrap(), UdpSocket::bind(ANY_PORT).await.unwrap());
     let (seeds, origin) = ([a.local_addr().unwrap(), b.local_addr().unwrap()], CountingOrigin::default());
     let start = |name, socket, key: &[u8]| {
-        start_and_get(Node::builder().name(name).listen(ANY_PORT).gossip_on(socket, seeds).gossip_key(key), &origin)
+        let builder = Node::builder().name(name).cluster("shop").listen(ANY_PORT);
+        start_and_get(builder.gossip_on(socket, seeds).gossip_key(key), &origin)
     };
     // The same key, raw and in base64.
     let base64 = format!("{}=\n", "A".repeat(43));

@@ -50,6 +50,7 @@ async fn incomplete_settings_name_the_missing_call() {
         (listening().gossip("192.0.2.1:0", NO_SEEDS).gossip_key(key), "serves its peers on loopback"),
         (named().advertise("192.0.2.1:1").gossip(ANY_PORT, NO_SEEDS), r#"call .gossip("192.0.2.1:0", seeds)"#),
         (listening().gossip(ANY_PORT, NO_SEEDS).gossip_key("secret"), "takes 32 bytes"),
+        (listening().gossip(ANY_PORT, NO_SEEDS).gossip_key(key), "call .cluster(name)"),
         (listening().members(list).gossip_key(key), "no effect without .gossip("),
         (listening().gossip(ANY_PORT, ["127.0.0.1"]), "is not a member's host:port"),
         (listening().gossip(ANY_PORT, NO_SEEDS).gossip_timeout(Duration::ZERO), "give it 2s to 60s"),

@@ -75,8 +75,8 @@ pub(crate) fn run(args: &CheckArgs) -> Result<(), Failure> {
         }
     }
     warnings.iter().for_each(|warning| print_error(&format!("warning: {warning}")));
-    let hints = unwritable_data_dir(config).into_iter().chain(unnamed_gossip(config));
-    let hints = hints.chain(memory::takeover_hint(config)).chain(config.variable_hints.iter().cloned());
+    let hints = unwritable_data_dir(config).into_iter().chain(memory::takeover_hint(config));
+    let hints = hints.chain(config.variable_hints.iter().cloned());
     hints.for_each(|hint| print_error(&format!("hint: {hint}")));
     if fails { Err(Failure::failed("--strict allows no warnings")) } else { Ok(()) }
 }
@@ -89,16 +89,6 @@ fn warnings(config: &Settings) -> Vec<String> {
     let warnings = startup_warnings(config).into_iter().chain(certificates).chain(memory::capacity_warning(config));
     let warnings = warnings.chain(config.security_warnings()).map(|warning| format!("on this machine, {warning}"));
     warnings.chain(unforwardable_values(config)).chain(config.warnings()).collect()
-}
-
-/// Recommends a cluster name if nothing tells this cluster's gossip from another's.
-pub(super) fn unnamed_gossip(config: &Settings) -> Option<String> {
-    let is_unnamed = config.cluster.discovery == DiscoveryKind::Gossip && config.cluster.name.is_empty();
-    (is_unnamed && config.gossip_keys().contains(&None)).then(|| {
-        "cluster.name: this cluster merges with another if one of that cluster's nodes gets a former member's address: \
-         set cluster.name or cluster.gossip_key"
-            .to_owned()
-    })
 }
 
 /// Returns a warning for each group that allows larger values than the link between nodes carries.
@@ -176,16 +166,6 @@ fn try_writing(dir: &Path) -> io::Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn gossip_without_a_name_or_a_key_gets_a_hint() {
-        let key = format!("gossip_key = '{}='", "A".repeat(43));
-        for (line, has_hint) in [("", true), ("name = 'live'", false), (key.as_str(), false)] {
-            let text =
-                format!("[cluster]\ndiscovery = 'gossip'\nmin_members = 2\n{line}\n[groups.g]\ncapacity = '1GiB'");
-            assert_eq!(unnamed_gossip(&Settings::parse(&text, &[]).unwrap()).is_some(), has_hint, "{text}");
-        }
-    }
 
     #[test]
     fn max_value_beyond_the_link_is_a_warning_only_in_a_cluster() {

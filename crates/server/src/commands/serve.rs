@@ -10,7 +10,7 @@ use tokio::{
     task::spawn_blocking,
 };
 
-use super::{Failure, check::unnamed_gossip, config_file};
+use super::{Failure, config_file};
 use crate::{
     advertised_host,
     assemble::{Addresses, Daemon, Listeners, build_daemon},
@@ -112,8 +112,6 @@ pub(crate) fn run(args: &ServeArgs) -> Result<(), Failure> {
     advertised_host::check(config)?;
     let warnings = memory::capacity_warning(config).into_iter().chain(memory::takeover_hint(config));
     let warnings = warnings.chain(config.security_warnings()).chain(config.warnings());
-    // A trial on one machine needs no name.
-    let warnings = warnings.chain(unnamed_gossip(config).filter(|_| !config.cluster.gossip.ip().is_loopback()));
     for warning in warnings.chain(config.variable_hints.iter().cloned()) {
         tracing::warn!("{warning}");
     }

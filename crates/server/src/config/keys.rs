@@ -173,9 +173,9 @@ section! {
             Keyword("etcd", DiscoveryKind::Etcd),
             Keyword("consul", DiscoveryKind::Consul),
         ]), Default("none");
-        /// The cluster's name. Nodes with a different one are not members. Set it if a node of another cluster could get
-        /// a former member's address, as pods do. Discovery through etcd or Consul requires it, unless the cluster has its
-        /// own `etcd_prefix` or `consul_service`. Nodes without a name are accepted, so it can be added node by node.
+        /// The cluster's name. Nodes with a different one are not members. Gossip requires it beyond loopback or with a
+        /// `gossip_key`. So do etcd and Consul, unless the cluster has its own `etcd_prefix` or `consul_service`. A
+        /// running cluster can [add it node by node](../operating/discovery.md#keeping-clusters-apart).
         name: String = formats::LABEL, Default("");
         /// All members as `NAME=ADDRESS`, including this node, which finds its entry by name. Each address is that
         /// member's `peer`, or its `listen` if `transport` is `"http"`. With `ring = "groupcache"`, it is the URL

@@ -62,10 +62,13 @@ pub(crate) async fn start_first_node(name: &str) -> Daemon {
 /// Listener settings that pick free loopback ports.
 const EPHEMERAL_LISTENERS: &str = "listen = \"127.0.0.1:0\"\npeer = \"127.0.0.1:0\"";
 
-/// Starts a node that gossips at `gossip`. `node` holds extra lines for the `[node]` section.
+/// The line that a cluster with a gossip key needs.
+pub(crate) const CLUSTER_NAME: &str = "name = 'shop'\n";
+
 /// The line with which any number of nodes serve.
 pub(crate) const NO_QUORUM: &str = "min_members = 1\n";
 
+/// Starts a node that gossips at `gossip`. `node` holds extra lines for the `[node]` section.
 pub(crate) async fn start(name: &str, node: &str, gossip: &str, seeds: &[SocketAddr], groups: &str) -> Daemon {
     Daemon::start(&gossip_config(name, node, gossip, seeds, groups)).await
 }
@@ -78,7 +81,7 @@ pub(crate) fn gossip_config(name: &str, node: &str, gossip: &str, seeds: &[Socke
     format!(
         "[node]\nname = \"{name}\"\nadmin = \"127.0.0.1:0\"\n{node}\n\
          [cluster]\ndiscovery = \"gossip\"\ngossip = \"{gossip}\"\nseeds = {seeds:?}\n\
-         gossip_key = \"{key}\"\n{quorum}{groups}"
+         gossip_key = \"{key}\"\n{CLUSTER_NAME}{quorum}{groups}"
     )
 }
 
@@ -221,7 +224,7 @@ async fn node_with_a_duplicate_name_fails_to_start() {
     let args = ["serve", "--listen", "127.0.0.1:0", "--peer", "127.0.0.1:0", "--admin", "127.0.0.1:0", "--join", &seed];
     let key = format!("cluster.gossip_key={}", gossip_key());
     let mut duplicate = larder();
-    duplicate.args(args).arg("--min-members=1").args([
+    duplicate.args(args).args(["--min-members=1", "--set=cluster.name=shop"]).args([
         "--set",
         "node.name=b",
         "--set",

@@ -7,6 +7,7 @@
 //!
 //! - `axum_postgres` calls `insecure_router` instead of `router`.
 //! - The manual's node that registers in etcd calls `cluster` and `min_members`.
+//! - The manual's node with a gossip key calls `cluster`.
 
 mod axum_postgres;
 mod axum_sqlite;

@@ -222,21 +222,34 @@ impl RuleChecker<'_> {
         }
     }
 
-    /// Two deployments with the default settings would register in the same place, and form one cluster.
+    /// Requires a name wherever two clusters without one could become one.
     pub(super) fn check_cluster_name(&mut self) {
         let cluster = &self.config.cluster;
         let default: ClusterSection = defaults();
-        let (registry, key, is_shared) = match cluster.discovery {
-            DiscoveryKind::Etcd => ("etcd", "cluster.etcd_prefix", cluster.etcd_prefix == default.etcd_prefix),
-            DiscoveryKind::Consul => {
-                ("Consul", "cluster.consul_service", cluster.consul_service == default.consul_service)
-            }
-            DiscoveryKind::None | DiscoveryKind::Static | DiscoveryKind::Dns | DiscoveryKind::Gossip => return,
+        let in_registry = |registry: &str, key: &str| {
+            format!(
+                "another deployment in the same {registry} would join this cluster, unless a new one gets its own {key}"
+            )
         };
-        if is_shared && cluster.name.is_empty() && self.all_parsed(&["cluster.discovery", "cluster.name", key]) {
+        let (key, danger) = match cluster.discovery {
+            DiscoveryKind::Etcd if cluster.etcd_prefix == default.etcd_prefix => {
+                ("cluster.etcd_prefix", in_registry("etcd", "cluster.etcd_prefix"))
+            }
+            DiscoveryKind::Consul if cluster.consul_service == default.consul_service => {
+                ("cluster.consul_service", in_registry("Consul", "cluster.consul_service"))
+            }
+            // Only a trial on one machine has neither a key nor an address that others reach.
+            DiscoveryKind::Gossip if cluster.gossip_key.is_some() || !is_loopback(&cluster.gossip) => {
+                let danger = "this cluster would merge with another whose node gets a former member's address";
+                ("cluster.gossip", danger.to_owned())
+            }
+            _ => return,
+        };
+        if cluster.name.is_empty() && self.all_parsed(&["cluster.discovery", "cluster.name", key]) {
             let message = format!(
-                "another deployment in the same {registry} would join this cluster: give the cluster a name, such as \
-                 name = \"shop-production\". A new cluster may have its own {key} instead"
+                "{danger}: give all its nodes one name, such as name = \"shop-production\" under [cluster], \
+                 --set cluster.name=shop-production or LARDER_CLUSTER_NAME=shop-production. A running cluster can add \
+                 it node by node"
             );
             self.report("cluster.name", message);
         }

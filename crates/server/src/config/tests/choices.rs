@@ -33,6 +33,19 @@ fn cluster_in_a_registry_needs_a_name_or_a_place_of_its_own() {
 }
 
 #[test]
+fn gossip_needs_a_name_beyond_loopback_or_with_a_key() {
+    let key = format!("gossip_key = '{}='", "A".repeat(43));
+    for lines in [&*key, "gossip = '10.0.0.1:5275'\n[security]\ninsecure = true"] {
+        let error = error_text(&format!("{GOSSIP}{lines}"));
+        for advice in ["line 1: cluster.name: ", "under [cluster]", "--set cluster.name=", "LARDER_CLUSTER_NAME="] {
+            assert!(error.contains(advice), "{error}");
+        }
+        assert!(is_valid(&format!("{GOSSIP}name = 'shop'\n{lines}")), "{lines}");
+    }
+    assert!(is_valid(GOSSIP));
+}
+
+#[test]
 fn redis_database_without_an_origin_must_choose_its_sharding_in_a_cluster() {
     let undecided = |rest: &str| {
         let errors = Settings::parse(&format!("{GOSSIP}[redis]\nlisten = '127.0.0.1:1'\n{rest}"), &[]).err();

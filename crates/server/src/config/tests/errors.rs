@@ -320,11 +320,11 @@ fn every_error_is_reported_with_its_key_and_line() {
             "line 4: cluster.discovery: \"gossip\" needs node.transport = \"grpc\": nodes that speak HTTP need a list of static members",
         ),
         (
-            "[cluster]\ndiscovery = 'gossip'\ngossip = '10.0.0.1:5275'\nmin_members = 1",
+            "[cluster]\ndiscovery = 'gossip'\ngossip = '10.0.0.1:5275'\nmin_members = 1\nname = 'c'",
             "line 3: cluster.gossip: 10.0.0.1:5275 is not a loopback address, so other machines can reach it: set cluster.gossip_key, or security.insecure = true if the network is trusted",
         ),
         (
-            "[cluster]\ndiscovery = 'gossip'\ngossip = '[::]:5275'\ngossip_key = 'AAECAwQFBgcICQoLDA0ODxAREhMUFRYXGBkaGxwdHh8='\nmin_members = 1",
+            "[cluster]\ndiscovery = 'gossip'\ngossip = '[::]:5275'\ngossip_key = 'AAECAwQFBgcICQoLDA0ODxAREhMUFRYXGBkaGxwdHh8='\nmin_members = 1\nname = 'c'",
             "line 3: cluster.gossip: [::]:5275 is a wildcard address: set node.advertise to the address that other nodes connect to",
         ),
         // Unreachable advertised addresses.
@@ -341,7 +341,7 @@ fn every_error_is_reported_with_its_key_and_line() {
             "line 2: node.advertise: 127.0.0.1 is a loopback address, but 10.0.0.2:5275, one of cluster.seeds, is elsewhere: set the address at which others reach this node",
         ),
         (
-            "[cluster]\ngossip = '10.0.0.1:5275'\ndiscovery = 'gossip'\nseeds = ['10.0.0.1:1', '10.0.0.2:5275']\nmin_members = 1\n[security]\ninsecure = true",
+            "[cluster]\ngossip = '10.0.0.1:5275'\ndiscovery = 'gossip'\nseeds = ['10.0.0.1:1', '10.0.0.2:5275']\nmin_members = 1\nname = 'c'\n[security]\ninsecure = true",
             "line 2: cluster.gossip: this node gossips with 10.0.0.2:5275, but node.peer listens on 127.0.0.1:5274, which only this machine reaches: set node.peer = \"10.0.0.1:5274\" too",
         ),
         (

@@ -60,8 +60,8 @@ fn members_are_allowed_when_discovery_is_none() {
 #[test]
 fn non_loopback_gossip_is_allowed_with_key_or_insecure() {
     let key = "gossip_key = 'AAECAwQFBgcICQoLDA0ODxAREhMUFRYXGBkaGxwdHh8='";
-    let gossip =
-        "[cluster]\ndiscovery = 'gossip'\nmin_members = 2\ngossip = '10.0.0.1:0'\nseeds = ['web1:5275', '[::1]:5275']";
+    let gossip = "[cluster]\nname = 'c'\ndiscovery = 'gossip'\nmin_members = 2\ngossip = '10.0.0.1:0'\n\
+                  seeds = ['web1:5275', '[::1]:5275']";
     for rest in [key, "[security]\ninsecure = true"] {
         let config = Settings::parse(&format!("{gossip}\n{rest}"), &[]).unwrap();
         assert_eq!(config.cluster.seeds, ["web1:5275", "[::1]:5275"]);

@@ -46,7 +46,7 @@ impl TlsRollout<'_> {
         let security = extra.map(|extra| security(self.authority, name, extra)).unwrap_or_default();
         format!(
             "[node]\nname = '{name}'\n{FREE_PORTS}[cluster]\ndiscovery = 'gossip'\nmin_members = 1\ngossip = '127.0.0.1:0'\n\
-             seeds = {seeds:?}\n{keys}\n[groups.kept]\n{}{security}",
+             name = 'shop'\nseeds = {seeds:?}\n{keys}\n[groups.kept]\n{}{security}",
             self.origin.group("")
         )
     }

@@ -6,7 +6,7 @@
 //! If the test fails, fix the daemon. A deliberate break amends the copy by its upgrade step in `CHANGELOG.md`, and by
 //! nothing else. The copy does not follow today's manual. These are the amendments:
 //!
-//! - The clusters that meet in etcd or Consul have a `name`.
+//! - The clusters that meet in etcd or Consul, or gossip beyond loopback, have a `name`.
 
 use super::check_example;
 
