@@ -111,9 +111,9 @@ impl ImportConnection {
     }
 
     /// Larder answers `INFO` for any token, so a server that refuses it is not Larder.
-    pub(super) async fn larder_version(&self) -> Result<Option<String>, Failure> {
+    pub(super) async fn is_larder(&self) -> Result<bool, Failure> {
         let info = self.try_send::<(InfoDict,)>(pipe().cmd("INFO").arg("server")).await?;
-        Ok(info.ok().and_then(|(info,)| info.get("larder_version")))
+        Ok(info.is_ok_and(|(info,)| info.contains_key(&"larder_version")))
     }
 }
 

@@ -1,14 +1,14 @@
-//! `larder import`: copies the keys of a running Redis or Valkey to a node's Redis port.
+//! `larder import`: copies the keys of a running Redis, Valkey or other Larder cluster to a node's Redis port.
 //!
 //! It is an ordinary client of both servers, because hosted services forbid replication. It therefore takes no snapshot
 //! and follows no changes. Most keys are short strings, and [`entry_page`] copies those together. Each other key takes
 //! several steps, so many run at once.
 
+mod aliases;
 mod audit;
 mod connection;
 mod endpoint;
 mod entry;
-mod previous_release;
 mod report;
 mod source;
 mod survey;
@@ -28,7 +28,7 @@ use self::{
     entry::{CopyOutcome, NotCopied, RedisType, expiry_of},
     report::ImportReport,
     source::SourceReader,
-    survey::SourceDatabase,
+    survey::{SourceDatabase, SourceSurvey},
     target::TargetWriter,
     trust::AnyNameVerifier,
 };
@@ -57,6 +57,9 @@ pub(crate) struct ImportArgs {
     /// Copies only the keys that match a pattern of SCAN, such as 'session:*'.
     #[arg(long = "match", value_name = "PATTERN")]
     pattern: Option<OsString>,
+    /// The redis.prefixes of a source that is a Larder node, whose port does not list them: users,carts or '' for none.
+    #[arg(long, value_name = "GROUPS", conflicts_with = "pattern")]
+    source_prefixes: Option<String>,
     /// Overwrites the keys that Larder already has. By default they are kept.
     #[arg(long)]
     replace: bool,
@@ -97,20 +100,23 @@ fn password_from_env(target: &RedisEndpoint, credentials: &Credentials) -> Optio
 
 async fn import(args: &ImportArgs, source: &RedisEndpoint, target: RedisEndpoint) -> Result<(), Failure> {
     let mut target = TargetWriter::open(target, args.replace).await?;
-    let databases = survey::databases(source, &target.version).await?;
+    let survey = SourceSurvey::take(source, args.source_prefixes.as_deref()).await?;
+    let databases = &survey.databases;
     // A database that Larder lacks fails the import before anything is written.
-    for database in &databases {
+    for database in databases {
         target.select_for(database.number).await?;
     }
+    aliases::check_separate(databases, &mut target).await?;
     let evicted_before = target.evicted_keys().await?;
 
     let pattern = args.pattern.as_ref().map(|pattern| pattern.as_encoded_bytes());
     let total = pattern.is_none().then(|| databases.iter().map(|database| database.keys).sum());
     let mut report = ImportReport::new(total);
     let mut audit = KeyAudit::new();
-    let copied = copy_databases(&databases, pattern, &mut target, &mut report, &mut audit).await;
+    let copied = copy_databases(databases, pattern, &mut target, &mut report, &mut audit).await;
     report.print_summary()?;
     copied?;
+    survey.check_not_resharded().await?;
     let missing = audit.count_missing(&mut target).await?;
     report.verdict(missing, target.evicted_keys().await?.saturating_sub(evicted_before))
 }
@@ -122,37 +128,65 @@ async fn copy_databases(
     report: &mut ImportReport,
     audit: &mut KeyAudit,
 ) -> Result<(), Failure> {
-    for database in databases {
-        let source = SourceReader::open(database).await?;
-        target.select_for(database.number).await?;
-        let mut cursor = 0;
-        loop {
-            let (next, keys) = source.scan(cursor, pattern).await?;
-            // Only Larder knows the expiry of a key that it has kept, or that may have got its group's ttl.
-            let mut undated = Vec::new();
-            let record = |key: &[u8], outcome| {
-                match outcome {
-                    Ok(None) | Err(NotCopied::Kept) => undated.push(key.to_vec()),
-                    Ok(expires_at) => audit.add(database.number, key, expires_at)?,
-                    Err(_) => {}
-                }
-                report.record(database.number, key, outcome)
-            };
-            entry_page(&keys, &source, target, record).await?;
-            let asked_at = Instant::now();
-            for (key, pttl) in undated.iter().zip(target.pttls_of(&undated).await?) {
-                // If it is gone already, the source shows whether it has expired or was evicted.
-                let pttl = if pttl == -2 { source.pttl_of(key).await? } else { pttl };
-                audit.add(database.number, key, expiry_of(pttl, asked_at))?;
-            }
-            report.show_progress();
-            if next == 0 {
-                break;
-            }
-            cursor = next;
+    // A Redis Cluster keeps a name on the same server in all its databases.
+    for on_server in databases.chunk_by(|one, next| one.server.address == next.server.address) {
+        let mut earlier = Vec::new();
+        for database in on_server {
+            earlier.push(copy_database(database, &earlier, pattern, target, report, audit).await?);
         }
     }
     Ok(())
+}
+
+/// Copies one database, and returns its reader. `earlier` are those of the databases that have been copied.
+async fn copy_database(
+    database: &SourceDatabase,
+    earlier: &[SourceReader],
+    pattern: Option<&[u8]>,
+    target: &mut TargetWriter,
+    report: &mut ImportReport,
+    audit: &mut KeyAudit,
+) -> Result<SourceReader, Failure> {
+    let source = SourceReader::open(database).await?;
+    target.select_for(database.number).await?;
+    let own_pattern = (!database.prefix.is_empty()).then(|| format!("{}*", database.prefix));
+    let pattern = own_pattern.as_ref().map(String::as_bytes).or(pattern);
+    // Such a group is in every database of the source too, but is copied only once.
+    let earlier = if own_pattern.is_some() { &[] } else { earlier };
+    let mut cursor = 0;
+    loop {
+        let (next, mut keys) = source.scan(cursor, pattern).await?;
+        for other in earlier {
+            let shared = aliases::shared_with(other, &keys, target).await?;
+            keys.retain(|key| !shared.contains(key));
+            for key in shared {
+                let reason = format!("db{} has it too, and redis.prefixes makes them one key", other.number);
+                report.record(database.number, &key, Err(NotCopied::Skipped(reason)))?;
+            }
+        }
+        // Only Larder knows the expiry of a key that it has kept, or that may have got its group's ttl.
+        let mut undated = Vec::new();
+        let record = |key: &[u8], outcome| {
+            match outcome {
+                Ok(None) | Err(NotCopied::Kept) => undated.push(key.to_vec()),
+                Ok(expires_at) => audit.add(database.number, key, expires_at)?,
+                Err(_) => {}
+            }
+            report.record(database.number, key, outcome)
+        };
+        entry_page(&keys, &source, target, record).await?;
+        let asked_at = Instant::now();
+        for (key, pttl) in undated.iter().zip(target.pttls_of(&undated).await?) {
+            // If it is gone already, the source shows whether it has expired or was evicted.
+            let pttl = if pttl == -2 { source.pttl_of(key).await? } else { pttl };
+            audit.add(database.number, key, expiry_of(pttl, asked_at))?;
+        }
+        report.show_progress();
+        if next == 0 {
+            return Ok(source);
+        }
+        cursor = next;
+    }
 }
 
 async fn entry_page(

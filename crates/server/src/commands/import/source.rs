@@ -32,6 +32,8 @@ const VALUE_BYTES_MAX: usize = 64 << 20;
 const MEMBERS_MAX: usize = 1_000_000;
 
 pub(super) struct SourceReader {
+    /// The number of the database.
+    pub(super) number: i64,
     connection: ImportConnection,
     large_values: Mutex<()>,
     /// Whether the server lets single fields of a hash expire.
@@ -44,7 +46,7 @@ impl SourceReader {
         // A server checks the number of arguments before permissions and slots.
         let probe = connection.try_send::<()>(pipe().cmd("HPTTL")).await?;
         let has_field_expiry = probe.is_err_and(|reply| reply.detail.starts_with("wrong number of arguments"));
-        Ok(Self { connection, large_values: Mutex::new(()), has_field_expiry })
+        Ok(Self { number: database.number, connection, large_values: Mutex::new(()), has_field_expiry })
     }
 
     /// Returns the next cursor, which is 0 at the end, and a page of keys.
@@ -57,6 +59,14 @@ impl SourceReader {
 
     pub(super) async fn pttl_of(&self, key: &[u8]) -> Result<i64, Failure> {
         self.connection.send(pipe().cmd("PTTL").arg(key)).await.map(|(pttl,)| pttl)
+    }
+
+    pub(super) async fn which_exist(&self, keys: &[&Vec<u8>]) -> Result<Vec<bool>, Failure> {
+        let mut commands = pipe();
+        for key in keys {
+            commands.cmd("EXISTS").arg(key);
+        }
+        self.connection.send(&commands).await
     }
 
     pub(super) async fn kinds_of(&self, keys: &[Vec<u8>]) -> Result<Vec<Result<RedisType, NotCopied>>, Failure> {

@@ -24,8 +24,6 @@ const UNFINISHED_TTL_MS: i64 = 600_000;
 
 pub(super) struct TargetWriter {
     connection: ImportConnection,
-    /// The node's version of Larder.
-    pub(super) version: String,
     database: i64,
     replaces: bool,
     transactions: Semaphore,
@@ -37,11 +35,20 @@ impl TargetWriter {
     pub(super) async fn open(target: RedisEndpoint, replaces: bool) -> Result<Self, Failure> {
         let connection = ImportConnection::open(&target, 0).await?;
         // This also protects the source if the arguments are swapped, or both name it.
-        let Some(version) = connection.larder_version().await? else {
+        if !connection.is_larder().await? {
             return Err(Failure::usage(format!("{target} is not a Larder node: pass a node's redis.listen as --to")));
-        };
+        }
         let transactions = Semaphore::new(TRANSACTIONS_MAX);
-        Ok(Self { connection, version, database: 0, replaces, transactions, idle: Mutex::default() })
+        Ok(Self { connection, database: 0, replaces, transactions, idle: Mutex::default() })
+    }
+
+    pub(super) fn connection(&self) -> &ImportConnection {
+        &self.connection
+    }
+
+    /// Returns the number of the selected database.
+    pub(super) fn database(&self) -> i64 {
+        self.database
     }
 
     /// Selects the database that receives the keys of `source_database`.

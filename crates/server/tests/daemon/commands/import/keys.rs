@@ -156,3 +156,44 @@ async fn collection_of_many_pages_keeps_its_expiry_and_leaves_no_other_key() {
     assert!((4000..=5000).contains(&call::<i64>(&target, "TTL ending")));
     assert!(call::<String>(&target, "INFO commandstats").contains("cmdstat_renamenx:calls=2"));
 }
+
+#[tokio::test]
+#[ignore = "needs redis"]
+async fn keys_that_a_prefix_would_make_one_are_reported() {
+    let source = redis_with("MSET carts:1 first other:1 first; SELECT 3; MSET carts:1 second carts:2 v other:1 second");
+    let (_node, target) = node_with("prefixes = ['carts']\n[groups.carts]").await;
+    for flags in [&[][..], &["--replace"]] {
+        let output = import(&source.url(), &target, flags).await;
+        assert_totals(&output, [4, 0, 0, 1]);
+        assert!(output.stdout.starts_with(b"skipped\tdb3\tcarts:1\tdb0 has it too"), "{output:?}");
+        assert_eq!(call::<Vec<String>>(&target, "SELECT 3; MGET carts:1 carts:2 other:1"), ["first", "v", "second"]);
+        assert_eq!(["DBSIZE", "SELECT 3; DBSIZE"].map(|it| call::<u64>(&target, it)), [1, 1], "a marker is left");
+    }
+}
+
+#[tokio::test]
+async fn larder_source_is_copied_with_the_groups_of_its_prefixes() {
+    let config = "prefixes = ['carts']\n[groups.carts]";
+    let ((_old, source), (_new, target)) = (node_with(config).await, node_with(config).await);
+    call::<()>(&source, "SET carts:1 v; SELECT 5; SET session v");
+    assert_fails(&import(&source, &target, &[]).await, 2, "--source-prefixes");
+    assert_fails(&import(&source, &target, &["--source-prefixes=cart"]).await, 2, "has no prefix");
+    assert_totals(&import(&source, &target, &["--source-prefixes=carts"]).await, [2, 0, 0, 0]);
+    assert_eq!(call::<Vec<String>>(&target, "SELECT 5; MGET carts:1 session"), ["v", "v"]);
+}
+
+#[tokio::test]
+async fn own_cluster_is_refused_as_a_source_under_any_address() {
+    let cluster = Cluster::start(TransportKind::Grpc, 2, &format!("{REDIS_PORT}{SHARDED_DATABASES}")).await;
+    let [one, other] = [&cluster[0], &cluster[1]].map(url_of);
+    call::<()>(&one, "SET k first; SELECT 1; SET k second");
+    let relay = races::interfering(&one, "no request has this", "PING").await;
+    for (source, target) in
+        [(&*one, &*one), (&other, &one), (&relay, &one), (&format!("{other}/0"), &format!("{one}/1"))]
+    {
+        let output = import(source, target, &["--replace", "--source-prefixes="]).await;
+        assert_fails(&output, 2, "are one cluster");
+    }
+    assert_eq!(call::<String>(&one, "SELECT 1; GET k"), "second");
+    assert_eq!(["DBSIZE", "SELECT 1; DBSIZE"].map(|it| call::<u64>(&one, it)), [1, 1], "a marker is left");
+}

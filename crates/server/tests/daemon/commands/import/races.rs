@@ -8,7 +8,7 @@ use tokio::{
 use super::*;
 
 /// Returns the URL of a relay to `url`. Before it forwards a request with `marker`, it runs `commands` at that server.
-async fn interfering(url: &str, marker: &'static str, commands: &'static str) -> String {
+pub(super) async fn interfering(url: &str, marker: &'static str, commands: &'static str) -> String {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let relay_url = format!("redis://{}", listener.local_addr().unwrap());
     let url = url.to_owned();
@@ -40,7 +40,7 @@ async fn relay(client: TcpStream, url: String, marker: &str, commands: &str) -> 
 #[ignore = "needs redis"]
 async fn key_that_the_application_writes_meanwhile_is_kept() {
     let (_node, target) = node_with("").await;
-    for (key, marker) in [("SET k old", "SET"), ("SADD k old", "WATCH"), ("SADD k old", "MULTI")] {
+    for (key, marker) in [("SET k old", "old"), ("SADD k old", "WATCH"), ("SADD k old", "MULTI")] {
         let source = redis_with(key);
         let relay = interfering(&target, marker, "SET k new").await;
         assert_totals(&import(&source.url(), &relay, &[]).await, [0, 1, 0, 0]);

@@ -108,6 +108,12 @@ async fn one_address_imports_all_primaries_of_a_redis_cluster() {
     assert_totals(&import(&first.url(), &target, &[]).await, [2, 0, 0, 0]);
     assert_eq!(call::<Vec<String>>(&target, "MGET a b"), ["1", "2"]);
 
+    // The key `a` is in slot 15495.
+    let id: String = call(&second.url(), "CLUSTER MYID");
+    first.exec(&format!("CLUSTER SETSLOT 15495 MIGRATING {id}"));
+    assert_fails(&import(&first.url(), &target, &[]).await, 1, "has moved slots");
+    first.exec("CLUSTER SETSLOT 15495 STABLE");
+
     // One node's keys must not pass for all of them.
     first.exec("ACL SETUSER default -cluster");
     assert_fails(&import(&first.url(), &target, &[]).await, 1, "NOPERM");
@@ -122,6 +128,32 @@ async fn replica_that_has_never_synced_is_refused() {
     assert_fails(&import(&source.url(), &target, &[]).await, 1, "name its primary");
     source.exec("ACL SETUSER default -info");
     assert_fails(&import(&source.url(), &target, &[]).await, 1, "name its primary");
+}
+
+#[tokio::test]
+#[ignore = "needs redis"]
+async fn replica_that_has_lost_its_primary_is_refused() {
+    let primary = redis_with("CONFIG SET repl-diskless-sync-delay 0; SET early v");
+    let replica = redis_with(&format!("REPLICAOF 127.0.0.1 {}", primary.address().port()));
+    let has_link = async |status| replica.reply_contains("INFO replication", &format!("master_link_status:{status}"));
+    poll_until(CONVERGENCE_TIMEOUT, "the first sync", async || has_link("up").await).await;
+    let (_node, target) = node_with("").await;
+    assert_totals(&import(&replica.url(), &target, &[]).await, [1, 0, 0, 0]);
+
+    call::<()>(&primary.url(), "ACL SETUSER default -psync -sync; CLIENT KILL TYPE replica; SET late v");
+    poll_until(CONVERGENCE_TIMEOUT, "the lost link", async || has_link("down").await).await;
+    assert_fails(&import(&replica.url(), &target, &[]).await, 1, "name its primary");
+}
+
+#[tokio::test]
+#[ignore = "needs redis"]
+async fn databases_behind_a_renamed_select_are_not_overlooked() {
+    let source = RedisServer::without_persistence("redis-server", &["--rename-command", "SELECT", "CHOOSE"]);
+    let (_node, target) = node_with("").await;
+    source.exec("SET first v");
+    assert_totals(&import(&source.url(), &target, &[]).await, [1, 0, 0, 0]);
+    call::<()>(&source.url(), "CHOOSE 2; SET second v");
+    assert_fails(&import(&source.url(), &target, &[]).await, 1, "can't list the databases");
 }
 
 #[tokio::test]
