@@ -9,8 +9,8 @@ use crate::{
     workspace,
 };
 
-/// The commit of 0.1.1, the only release whose nodes can share a cluster with current ones.
-const PREVIOUS_RELEASE: &str = "238dd8c3";
+/// The commit of 0.2.0.
+const PREVIOUS_RELEASE: &str = "04d2954b";
 
 /// Names a `larder` binary to upgrade from, instead of building [`PREVIOUS_RELEASE`].
 const OLD_BINARY_ENV: &str = "LARDER_OLD_BINARY";
