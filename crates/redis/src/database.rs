@@ -8,7 +8,7 @@ use std::borrow::Cow;
 use larder_core::{KEY_LEN_MAX, internal::Section};
 use ring::digest::{SHA256, digest};
 
-use crate::{RedisConfig, wire::Result};
+use crate::{RedisConfig, prefixes::PrefixedGroups, wire::Result};
 
 /// The number of a connection's database after a failed `SELECT`.
 pub(crate) const NO_DATABASE: usize = usize::MAX;
@@ -38,7 +38,7 @@ pub(crate) fn storable(key: Cow<'_, [u8]>) -> Cow<'_, [u8]> {
 
 pub(crate) struct Databases {
     pub(crate) all: Vec<Database>,
-    prefixed_groups: Vec<String>,
+    pub(crate) prefixed_groups: PrefixedGroups,
 }
 
 pub(crate) struct Database {
@@ -68,10 +68,9 @@ impl Databases {
             let is_shared = *databases > groups.len() && db + 1 >= groups.len();
             Some(Database { group: groups.get(db).or(groups.last())?.clone(), prefix, is_shared })
         };
-        Self {
-            all: (0..groups.len().max(*databases)).filter_map(database).collect(),
-            prefixed_groups: prefixes.clone(),
-        }
+        let prefixed_groups = PrefixedGroups::default();
+        prefixed_groups.replace(prefixes);
+        Self { all: (0..groups.len().max(*databases)).filter_map(database).collect(), prefixed_groups }
     }
 
     #[inline]
@@ -86,7 +85,7 @@ impl Databases {
     #[inline]
     pub(crate) fn locate<'a>(&self, db: usize, name: &'a [u8]) -> Result<(&str, Cow<'a, [u8]>)> {
         let database = self.get(db)?;
-        for group in &self.prefixed_groups {
+        for group in self.prefixed_groups.names() {
             if let Some([b':', key @ ..]) = name.strip_prefix(group.as_bytes()) {
                 return Ok((group, key.into()));
             }

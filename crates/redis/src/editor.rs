@@ -145,7 +145,7 @@ fn messages_in(mut fields: &[u8]) -> Option<BTreeMap<i64, Vec<Message>>> {
 /// The owner's side.
 pub(crate) struct CommandEditor {
     pub(crate) context: Arc<KeyContext>,
-    pub(crate) databases: Databases,
+    pub(crate) databases: Arc<Databases>,
 }
 
 /// What an edit needs to parse its steps and encode its replies. Allocating it takes longer than most commands run.

@@ -26,6 +26,7 @@ mod database;
 mod editor;
 mod glob;
 mod key;
+mod prefixes;
 mod pubsub;
 mod script;
 mod server;

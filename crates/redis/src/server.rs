@@ -124,7 +124,8 @@ impl RedisServer {
     pub fn new(node: Node, config: RedisConfig) -> Self {
         let scripts = Arc::new(Scripts::default());
         let context = Arc::new(KeyContext::new(&node));
-        node.add_editor(Arc::new(CommandEditor { context: context.clone(), databases: Databases::new(&config) }));
+        let databases = Arc::new(Databases::new(&config));
+        node.add_editor(Arc::new(CommandEditor { context: context.clone(), databases: databases.clone() }));
         node.add_editor(scripts.clone());
         let routes = Arc::new(RouteFinder::default());
         node.add_editor(routes.clone());
@@ -132,7 +133,7 @@ impl RedisServer {
         node.add_editor(relay.clone());
         let counters =
             Counters { commands: COMMANDS.iter().map(|_| Striped::default()).collect(), ..Counters::default() };
-        let (databases, sweeps) = (Databases::new(&config), Arc::new(Semaphore::new(SWEEPS_MAX)));
+        let sweeps = Arc::new(Semaphore::new(SWEEPS_MAX));
         let (started_at, warned_at) = (Instant::now(), Mutex::default());
         Self(Arc::new(Shared {
             node,
@@ -189,6 +190,19 @@ impl RedisServer {
         // Without this node's last bulletin, the others disconnect their subscribers.
         let _in_time = timeout_at(deadline, self.0.relay.close_port(&group)).await;
         unfinished
+    }
+
+    /// Replaces [`RedisConfig::prefixes`], also for open connections.
+    #[doc(hidden)]
+    pub fn set_prefixes(&self, groups: &[String]) {
+        self.0.databases.prefixed_groups.replace(groups);
+    }
+
+    /// Returns whether `group` is a database or has a prefix.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn serves(&self, group: &str) -> bool {
+        self.0.served_groups().any(|name| name == group)
     }
 
     /// Returns the current counters.
@@ -324,8 +338,9 @@ impl fmt::Debug for RedisServer {
 
 pub(crate) struct Shared {
     pub(crate) node: Node,
+    /// Its `prefixes` are those of the start, and `databases` has the current ones.
     pub(crate) config: RedisConfig,
-    pub(crate) databases: Databases,
+    pub(crate) databases: Arc<Databases>,
     pub(crate) scripts: Arc<Scripts>,
     pub(crate) routes: Arc<RouteFinder>,
     pub(crate) relay: Arc<Relay>,
@@ -381,8 +396,11 @@ impl Shared {
 
     /// Returns the group through which nodes exchange scripts and messages.
     pub(crate) fn messaging_group(&self) -> Option<Group> {
-        let names = self.config.groups.iter().chain(&self.config.prefixes);
-        names.filter_map(|name| self.node.group(name).ok()).find(|group| !group.has_origin())
+        self.served_groups().filter_map(|name| self.node.group(name).ok()).find(|group| !group.has_origin())
+    }
+
+    pub(crate) fn served_groups(&self) -> impl Iterator<Item = &String> {
+        self.config.groups.iter().chain(self.databases.prefixed_groups.names())
     }
 
     /// Returns whether this node drains, and others own its slots.

@@ -155,7 +155,7 @@ impl Keyspace<'_> {
     /// If the token applies to none, this returns the database's group, which then refuses it.
     fn groups_with_tags(&self) -> Result<Vec<&String>> {
         let own = &self.server.databases.get(self.db)?.group;
-        let all = [own].into_iter().chain(&self.server.config.prefixes);
+        let all = [own].into_iter().chain(self.server.databases.prefixed_groups.names());
         let covered = Vec::from_iter(all.filter(|name| self.caller.covers(name.as_bytes())));
         Ok(if covered.is_empty() { vec![own] } else { covered })
     }

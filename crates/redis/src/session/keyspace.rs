@@ -83,12 +83,12 @@ impl Keyspace<'_> {
     }
 
     pub(super) async fn flush(&self, is_all: bool) -> Result {
-        let (config, database) = (&self.server.config, self.server.databases.get(self.db)?);
+        let database = self.server.databases.get(self.db)?;
         if self.mode == PortMode::Cluster {
             let group = self.group(&database.group, Permission::Write)?;
             return delete_keys(&group, self.reach().await?, database).await.map(|()| Reply::OK);
         }
-        let names = config.groups.iter().chain(&config.prefixes).filter(|name| is_all || **name == database.group);
+        let names = self.server.served_groups().filter(|name| is_all || **name == database.group);
         let groups = names.map(|name| self.group(name, Permission::Write)).collect::<Result<Vec<_>>>()?;
         // The groups are flushed together, so that one that fails does not keep the others' values.
         let flushes = Vec::from_iter(groups.iter().map(|group| flush_group(group, (self.db, database), is_all)));
@@ -98,8 +98,7 @@ impl Keyspace<'_> {
 
     /// Runs `LARDER.SYNC`. Only the groups that the port serves can be named.
     pub(super) async fn sync(&self, name: &[u8]) -> Result {
-        let config = &self.server.config;
-        let name = config.groups.iter().chain(&config.prefixes).find(|served| served.as_bytes() == name);
+        let name = self.server.served_groups().find(|served| served.as_bytes() == name);
         let name = name.ok_or("ERR no such group: name one of redis.groups or redis.prefixes")?;
         let group = self.group(name, Permission::Read)?;
         group.sync(group.default_timeout()).await?;

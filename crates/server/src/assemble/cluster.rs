@@ -31,7 +31,7 @@ type SetCredentials = Box<dyn Fn(&ClusterSection) -> Result<(), larder::Error> +
 
 /// The parts of `[cluster]` that change while a daemon runs, above all its clients of etcd, Consul and Redis.
 pub(crate) struct ClusterClients {
-    secrets: SecretWatch,
+    pub(crate) secrets: SecretWatch,
     clients: Vec<SetCredentials>,
     /// Spreads out the clients' retries.
     seed: u64,

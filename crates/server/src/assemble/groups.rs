@@ -247,6 +247,16 @@ impl DaemonGroups {
         refreshed.collect()
     }
 
+    /// Watches the files that `new` names for each origin whose settings are those in use.
+    pub(crate) fn follow_references(&self, running: &Settings, new: &Settings) {
+        for (name, hosted) in &mut *self.origins.lock() {
+            let [old_origin, new_origin] = [running, new].map(|config| config.groups.get(name).map(|it| &it.origin));
+            if old_origin == new_origin {
+                hosted.secrets.follow_references(new);
+            }
+        }
+    }
+
     /// Returns the flushers, if there are any, and starts no more.
     pub(super) fn final_flushers(&self) -> Option<Behind> {
         let mut flushing = self.flushing.lock();

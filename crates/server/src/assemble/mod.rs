@@ -233,6 +233,7 @@ impl Daemon {
             cluster: clients,
             tracing,
             proxy: proxy.as_ref().map(Arc::downgrade).unwrap_or_default(),
+            redis: redis.clone(),
             certificates: certificates.clone(),
             runtime: Handle::current(),
         };
@@ -247,7 +248,7 @@ impl Daemon {
             groups: Arc::downgrade(&groups),
             reload: reload.clone(),
             redis: redis.clone(),
-            redis_groups: config.redis.has_port().then(|| [config.redis.databases(), &config.redis.prefixes].concat()),
+            has_redis_port: config.redis.has_port(),
             proxy,
         };
         let pages = sockets.proxy.as_ref().map(|_| node.core().group(&config.proxy.group)).transpose()?;

@@ -42,7 +42,7 @@ section! {
         databases: Option<usize> = IntegerRange { min: 1_usize, max: 1_024 }, Optional("with `listen` or `cluster_listen`, 16 unless `groups` is set");
         /// The groups that a key's prefix selects in any database: with `["users"]`, `users:42` is the key `42` of the
         /// group `users`.
-        prefixes: Vec<String> = GROUP_NAMES, Default("[]");
+        prefixes: Vec<String> = GROUP_NAMES, Default("[]"), live;
     }
 }
 

@@ -81,18 +81,20 @@ pub(crate) struct SecretWatch {
 impl SecretWatch {
     /// Starts to watch the table at the dotted path `key`. Call this before a client reads the files of `settings`.
     pub(crate) fn new(config: &Settings, key: String, settings: &impl HasSecrets) -> Self {
-        let written = config.written.root().and_then(|root| key.split('.').try_fold(root, child));
-        let mut references = written.map(referenced_files).unwrap_or_default();
+        let mut watch =
+            Self { key, written: None, references: Vec::new(), digest: digest_of(settings), logged_error: None };
+        watch.follow_references(config);
+        watch
+    }
+
+    /// Reads the table from now on as `config` writes it.
+    pub(crate) fn follow_references(&mut self, config: &Settings) {
+        let written = config.written.root().and_then(|root| self.key.split('.').try_fold(root, child));
+        self.references = written.map(referenced_files).unwrap_or_default();
         // A pipe can be read only once.
-        let can_reread = !references.is_empty() && references.iter().all(|path| path.is_file());
-        references.retain(|path| has_contents(path));
-        Self {
-            written: written.filter(|_| can_reread).cloned(),
-            key,
-            references,
-            digest: digest_of(settings),
-            logged_error: None,
-        }
+        let can_reread = !self.references.is_empty() && self.references.iter().all(|path| path.is_file());
+        self.references.retain(|path| has_contents(path));
+        self.written = written.filter(|_| can_reread).cloned();
     }
 
     /// If a file has changed, passes the new settings to `apply`, updates `settings` and returns the table's key. Files

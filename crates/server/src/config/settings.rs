@@ -50,6 +50,9 @@ const URLS: [&str; 3] = ["url", "listen_url", "redis"];
 /// An origin's header, option or URL parameter is taken for a secret if its name contains one of these.
 const SECRET_WORDS: [&str; 6] = ["auth", "cookie", "key", "password", "secret", "token"];
 
+/// The table and the key that have an effect even with their defaults, because they decide how `OTEL_*` applies.
+const EFFECTIVE_IF_GIVEN: [&str; 2] = ["tracing", "tracing.service_name"];
+
 section! {
     /// The complete configuration of a node.
     pub struct Settings {
@@ -206,7 +209,14 @@ impl Settings {
 
     /// Copies the reloadable settings from `new`. Returns all keys that differ, including those that need a restart.
     pub(crate) fn take_live(&mut self, new: &Self) -> Vec<KeyDifference> {
-        Differences::collect(|found| Section::take_live(self, new, found))
+        let mut differences = Differences::collect(|found| Section::take_live(self, new, found));
+        for key in EFFECTIVE_IF_GIVEN {
+            let is_reported = differences.iter().any(|it| it.key.starts_with(key) || key.starts_with(&it.key));
+            if self.is_given(key) != new.is_given(key) && !is_reported {
+                differences.push(KeyDifference { key: key.to_owned(), live: false });
+            }
+        }
+        differences
     }
 
     /// Returns a warning for each setting that is valid but is probably a mistake.

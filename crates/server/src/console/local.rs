@@ -82,12 +82,12 @@ impl Console {
         let ports = self.port_stats();
         samples.sample_if_due(node, &ports);
         let history_until = samples.page_end(history_after, HISTORY_ROWS_MAX);
-        let redis_groups = self.daemon.get().and_then(|daemon| daemon.redis_groups.as_deref()).unwrap_or_default();
+        let with_redis = self.daemon.get().filter(|daemon| daemon.has_redis_port);
         let groups = open.iter().zip(hot_keys).zip(largest).map(|((group, hot_keys), largest)| GroupReport {
             hot_keys,
             largest,
             history: samples.history(group.name(), history_after, history_until),
-            serves_redis: redis_groups.iter().any(|name| **name == **group.name()),
+            serves_redis: with_redis.is_some_and(|daemon| daemon.redis.serves(group.name())),
             pages: self.describe_pages(group),
             ..describe_group(group, samples.recent(group, &ports))
         });

@@ -98,8 +98,7 @@ pub(crate) struct DaemonParts {
     pub(crate) groups: Weak<DaemonGroups>,
     pub(crate) reload: Reload,
     pub(crate) redis: larder_redis::RedisServer,
-    /// The groups that Redis clients can reach, or `None` without a Redis port.
-    pub(crate) redis_groups: Option<Vec<String>>,
+    pub(crate) has_redis_port: bool,
     pub(crate) proxy: Option<Arc<ProxyCounters>>,
 }
 
@@ -176,7 +175,7 @@ impl Console {
     }
 
     fn port_stats(&self) -> PortStats {
-        let with_redis = self.daemon.get().filter(|daemon| daemon.redis_groups.is_some());
+        let with_redis = self.daemon.get().filter(|daemon| daemon.has_redis_port);
         PortStats {
             proxy: self.proxy().map(ProxyCounters::snapshot),
             redis: with_redis.map(|daemon| daemon.redis.stats()),

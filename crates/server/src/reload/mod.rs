@@ -19,6 +19,7 @@ use crate::{
 };
 
 pub(crate) use self::parts::LiveParts;
+use self::parts::takes_prefixes;
 
 /// How often the files with secrets are read again.
 pub(crate) const SECRETS_INTERVAL: Duration = Duration::from_secs(1);
@@ -124,6 +125,7 @@ impl ReloadTarget {
     fn apply(&mut self, new: &Settings) -> Result<Reloaded, Failure> {
         let to_failure = |error: larder::Error| Failure::failed(error.to_string());
         self.api.security().reload_files().map_err(|error| Failure::failed(format!("security: {error}")))?;
+        let has_new_prefixes = takes_prefixes(&self.config, new);
         // This goes first, because it is the step that a valid file can fail.
         let regrouped = self.parts.regroup(&mut self.config, new, &self.api)?;
         let (mut config, old) = (self.config.clone(), &self.config);
@@ -147,6 +149,15 @@ impl ReloadTarget {
             config.cluster.gossip_key.clone_from(&old.cluster.gossip_key);
             defer("cluster.gossip_key");
         }
+        // A prefix waits for its group, which may need a restart.
+        config.redis.prefixes.retain(|name| config.groups.contains_key(name));
+        if !has_new_prefixes {
+            config.redis.prefixes.clone_from(&old.redis.prefixes);
+        }
+        if config.redis.prefixes != new.redis.prefixes {
+            defer("redis.prefixes");
+        }
+        self.parts.redis.set_prefixes(&config.redis.prefixes);
         let is_reinterpreted = differences.iter().any(|it| MEMBER_LIST_DEPENDENCIES.contains(&it.key.as_str()));
         // A lower `min_members` needs a restart, and until then the node could not serve with so short a list.
         if is_reinterpreted
@@ -188,6 +199,7 @@ impl ReloadTarget {
         }
         new.warnings().iter().for_each(|warning| tracing::warn!("{warning}"));
         self.api.set_access_log(config.access_log_threshold());
+        self.parts.follow_references(&config, new);
         self.config = config;
         let (changed, needs_restart): (Vec<KeyDifference>, Vec<KeyDifference>) =
             differences.into_iter().partition(|difference| difference.live);

@@ -6,6 +6,7 @@ use std::{
 };
 
 use larder::core::group::Consistency;
+use larder_redis::RedisServer;
 use tokio::runtime::{Builder, Handle};
 
 use crate::{
@@ -25,6 +26,7 @@ pub(crate) struct LiveParts {
     pub(crate) cluster: ClusterClients,
     pub(crate) tracing: Option<(SecretWatch, SharedOtlpClient)>,
     pub(crate) proxy: Weak<ProxyCounters>,
+    pub(crate) redis: RedisServer,
     pub(crate) certificates: Arc<OtherCertificates>,
     pub(crate) runtime: Handle,
 }
@@ -44,6 +46,22 @@ impl LiveParts {
         keys
     }
 
+    /// Watches the files that `new` names, in each table whose settings are those in use. A secret may have moved to
+    /// another file, or out of the configuration.
+    pub(super) fn follow_references(&mut self, running: &Settings, new: &Settings) {
+        if let Some(groups) = self.groups.upgrade() {
+            groups.follow_references(running, new);
+        }
+        if running.cluster == new.cluster {
+            self.cluster.secrets.follow_references(new);
+        }
+        if let Some((secrets, _)) = &mut self.tracing
+            && running.tracing == new.tracing
+        {
+            secrets.follow_references(new);
+        }
+    }
+
     /// Opens and closes groups until `running` has those of `new`, except any that need a restart. Returns their names.
     pub(super) fn regroup(&self, running: &mut Settings, new: &Settings, api: &Api) -> Result<Vec<Arc<str>>, Failure> {
         let Some(host) = self.groups.upgrade() else { return Ok(Vec::new()) };
@@ -52,8 +70,12 @@ impl LiveParts {
             tracing::warn!("the file names none of the running groups, so they stay: check it before you restart");
             return Ok(Vec::new());
         }
-        // The Redis port and the proxy keep their groups until a restart.
-        let is_served = |name| running.redis.serves(name) || running.proxy.serves(name);
+        // The Redis port keeps its databases until a restart, and the proxy its pages.
+        let mut redis = running.redis.clone();
+        if takes_prefixes(running, new) {
+            redis.prefixes.clear();
+        }
+        let is_served = |name| redis.serves(name) || running.proxy.serves(name);
         let removed = old.groups.keys().filter(|name| !new.groups.contains_key(*name) && !is_served(name));
         let mut changed: Vec<Arc<str>> = removed.map(|name| name.as_str().into()).collect();
         let mut added = Vec::new();
@@ -83,6 +105,11 @@ impl LiveParts {
         memory::takeover_hint(new).iter().for_each(|hint| tracing::warn!("{hint}"));
         opened.map(|()| changed)
     }
+}
+
+/// Returns whether `redis.prefixes` follows `new`. A file without the running Redis port must leave it as it is.
+pub(super) fn takes_prefixes(running: &Settings, new: &Settings) -> bool {
+    !is_unrelated(running, new) && (new.redis.has_port() || !running.redis.has_port())
 }
 
 /// Returns whether `new` looks like an empty file or another node's, which must not empty the cache. The groups that

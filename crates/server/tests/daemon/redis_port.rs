@@ -164,7 +164,7 @@ async fn drain_closes_idle_connections_and_answers_commands_in_flight() {
 }
 
 #[tokio::test]
-async fn reload_keeps_the_groups_of_the_redis_port_and_survives_a_wrong_file() {
+async fn reload_keeps_the_databases_of_the_redis_port_and_survives_a_wrong_file() {
     let config = format!("{FREE_PORTS}[redis]\nprefixes = ['a']\n[groups.a]\n[groups.b]\n[groups.c]");
     let node = Daemon::start_with_flags(&config, &REDIS_FLAG).await;
     let mut client = RedisClient::connect(&node).await;
@@ -176,9 +176,39 @@ async fn reload_keeps_the_groups_of_the_redis_port_and_survives_a_wrong_file() {
     assert_eq!(reload("").await["changed"], json!([]));
     assert_eq!(reload("[groups.other]").await["changed"], json!([]));
     assert_eq!(
-        reload("[groups.b]\n[groups.db1]\ncapacity = '1MiB'").await,
-        json!({ "changed": ["groups.db1.capacity", "groups.c"], "needs_restart": ["groups.a", "redis.prefixes"] })
+        reload("[redis]\ngroups = ['default']\nprefixes = ['a']\n[groups.a]\n[groups.b]\ncapacity = '1MiB'").await,
+        json!({
+            "changed": ["groups.b.capacity", "groups.c"],
+            "needs_restart": ["groups.db1", "redis.groups", "redis.databases"],
+        })
     );
+    client.assert_replies(&[("GET a:k", "v"), ("SELECT 1", "+OK"), ("SET k v", "+OK")]).await;
+}
+
+#[tokio::test]
+async fn reload_adds_and_removes_prefixes_for_open_connections_and_scripts() {
+    let origin = Origin::start().await;
+    let config = |rest: &str| format!("{FREE_PORTS}{REDIS_PORT}{rest}\n[groups.default]\n[groups.a]");
+    let node = Daemon::start(&config("")).await;
+    let mut client = RedisClient::connect(&node).await;
+    let reload = async |config: String| {
+        node.rewrite_config(&config);
+        node.post_admin("/v1/reload").await.json()
+    };
+    let added = reload(config(&format!("prefixes = ['g', 'a']\n{}", origin.group("")))).await;
+    assert_eq!(added, json!({ "changed": ["redis.prefixes", "groups.g"], "needs_restart": [] }));
+    assert_eq!(client.call("GET g:k").await, origin_value("k"));
+    assert_eq!(client.call("EVAL return(redis.call('SET',KEYS[1],'v')) 1 a:k").await, "+OK");
+    client.assert_replies(&[("SELECT 1", "+OK"), ("GET a:k", "v")]).await;
+
+    // The node has no journal, so this group and its prefix wait for a restart.
+    let behind = origin.group("write = 'behind'").replace("groups.g", "groups.late");
+    let deferred = reload(config(&format!("prefixes = ['a', 'late']\n{behind}"))).await;
+    assert_eq!(deferred, json!({ "changed": ["groups.g"], "needs_restart": ["groups.late", "redis.prefixes"] }));
+    client.assert_replies(&[("SET g:k own", "+OK"), ("GET g:k", "own"), ("GET a:k", "v")]).await;
+
+    let without_port = reload(format!("{FREE_PORTS}[groups.default]\n[groups.db1]\n[groups.a]")).await;
+    assert!(without_port["needs_restart"].as_array().unwrap().contains(&json!("redis.prefixes")), "{without_port}");
     assert_eq!(client.call("GET a:k").await, "v");
 }
 

@@ -135,3 +135,10 @@ async fn reload_adds_and_removes_groups_but_none_with_unflushed_writes() {
     assert_eq!(node.post_admin("/v1/reload").await.json()["changed"], json!([]));
     assert_eq!(node.send(get(kept)).await.text(), "v");
 }
+
+#[tokio::test]
+async fn tracing_table_needs_a_restart_even_with_only_its_defaults() {
+    let node = Daemon::start(FREE_PORTS).await;
+    node.rewrite_config(&format!("{FREE_PORTS}[tracing]"));
+    assert_eq!(node.post_admin("/v1/reload").await.json(), json!({"changed": [], "needs_restart": ["tracing"]}));
+}

@@ -66,6 +66,20 @@ async fn origin_token_follows_its_file_unless_that_is_unusable() {
 }
 
 #[tokio::test]
+async fn token_that_a_reload_moves_to_a_file_follows_that_file() {
+    let (sink, token) = (Sink::start().await, MountedSecret::new("monday"));
+    let config = |written: &str| format!("{FREE_PORTS}{}headers.authorization = '{written}'", sink.group(""));
+    let node = Daemon::start(&config("monday")).await;
+    node.rewrite_config(&config(&format!("file:{}", token.path())));
+    assert_eq!(node.post_admin("/v1/reload").await.json(), json!({"changed": [], "needs_restart": []}));
+    sink.require_token("tuesday");
+    sink.set("k", "v");
+    token.set("tuesday");
+    wait_for_log(&node, ROTATED, 1).await;
+    assert_eq!(node.send(get_key("k")).await.text(), "v");
+}
+
+#[tokio::test]
 async fn origin_certificate_is_replaced_once_its_key_has_followed() {
     let authority = Authority::new();
     let issue = |name| authority.issue_for(name).map(|path| fs::read_to_string(path).unwrap());
