@@ -59,10 +59,14 @@ impl StatedFreshness {
         }
     }
 
-    /// Returns the shorter of each time that either states.
+    /// Shortens each time to that of `other`. Where none is stated, the cache's own may be the shorter, so only a zero
+    /// applies.
     #[must_use]
     pub fn limited_by(self, other: Self) -> Self {
-        let shorter = |own: Option<Duration>, other: Option<Duration>| own.into_iter().chain(other).min();
+        let shorter = |own: Option<Duration>, other: Option<Duration>| match own {
+            Some(own) => Some(other.map_or(own, |other| own.min(other))),
+            None => other.filter(Duration::is_zero),
+        };
         Self {
             lifetime: shorter(self.lifetime, other.lifetime),
             shortest_lifetime: shorter(self.shortest_lifetime, other.shortest_lifetime),

@@ -48,22 +48,21 @@ pub fn cache_control(headers: &HeaderMap, name: &HeaderName) -> CacheControl {
     directives
 }
 
-/// Returns the directives that a response has for caches like Larder, in place of its `Cache-Control` (RFC 9213).
-#[must_use]
-pub fn targeted_directives(response: &HeaderMap) -> Option<CacheControl> {
+/// Returns the directives that a response has for caches like Larder, in place of its `Cache-Control` (RFC 9213). Those
+/// of the header with precedence come first.
+pub fn targeted_directives(response: &HeaderMap) -> impl Iterator<Item = CacheControl> {
     let read = |name| {
         let found = cache_control(response, &HeaderName::from_static(name));
         let states_lifetime = found.max_age.is_some() || found.s_maxage.is_some();
         let forbids_reuse = found.no_store || found.no_cache || found.private;
         (states_lifetime || forbids_reuse).then_some(found)
     };
-    let targeted = read("cdn-cache-control").or_else(|| read("surrogate-control"))?;
     // The RFC would let these headers override `private`. But they are often set for a whole site, while `private`
     // marks one personal page.
-    if CacheControl::parse(response).private {
-        return None;
-    }
-    Some(targeted)
+    ["cdn-cache-control", "surrogate-control"]
+        .into_iter()
+        .filter_map(read)
+        .filter(|_| !CacheControl::parse(response).private)
 }
 
 /// Returns the request headers that a response depends on, or `None` if no other request can match (section 4.1).

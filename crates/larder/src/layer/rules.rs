@@ -313,7 +313,7 @@ impl StoragePolicy {
     /// Reads the headers that apply to this cache. Those for CDNs replace both `Cache-Control` and `Expires`.
     pub(super) fn read_directives(&self, response: &HeaderMap, now_ms: u64) -> (CacheControl, StatedFreshness) {
         if self.reads_cdn_headers
-            && let Some(directives) = targeted_directives(response)
+            && let Some(directives) = targeted_directives(response).next()
         {
             let stated = StatedFreshness::new(&directives, None);
             return (directives, stated);

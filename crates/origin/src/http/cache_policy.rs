@@ -47,8 +47,8 @@ impl CachePolicy {
 
     /// Parses the headers. Returns `None` if none of them says anything about caching.
     pub(super) fn from_headers(headers: &HeaderMap, usage: CacheControlUse) -> Option<Self> {
-        let targeted = targeted_directives(headers);
-        if !headers.contains_key(CACHE_CONTROL) && !headers.contains_key(EXPIRES) && targeted.is_none() {
+        let targeted = Vec::from_iter(targeted_directives(headers));
+        if !headers.contains_key(CACHE_CONTROL) && !headers.contains_key(EXPIRES) && targeted.is_empty() {
             return None;
         }
         let directives = CacheControl::parse(headers);
@@ -58,7 +58,7 @@ impl CachePolicy {
         let expires = expires_after(headers, now).map(|lifetime| Duration::from_secs(lifetime.as_secs()));
         let mut stated = StatedFreshness::new(&directives, expires);
         // A site gives its CDN a long lifetime because it purges the CDN, but it may not know of Larder.
-        if let Some(targeted) = targeted {
+        for targeted in targeted {
             stated = stated.limited_by(StatedFreshness::new(&targeted, None));
         }
 

@@ -59,6 +59,7 @@ const DRAIN_TIME_MAX: Duration = Duration::from_millis(100);
 #[derive(Clone)]
 pub struct HttpConfig {
     url: String,
+    has_opaque_keys: bool,
     cache_control: CacheControlUse,
     ignore_cookies: Vec<String>,
     headers: Vec<(String, String)>,
@@ -82,10 +83,12 @@ impl HttpConfig {
     /// authentication.
     ///
     /// `{+key}` instead keeps the `/`, `?`, `&`, `=` and `%XX` of a key, so that keys are paths with queries. A key
-    /// may then end with a slash, but is still invalid unless it names something below the URL's path.
+    /// may then end with a slash, except in a delete, but is still invalid unless it names something below the URL's
+    /// path.
     pub fn new(url: impl Into<String>) -> Self {
         Self {
             url: url.into(),
+            has_opaque_keys: false,
             cache_control: CacheControlUse::Shortens,
             ignore_cookies: Vec::new(),
             headers: Vec::new(),
@@ -99,6 +102,14 @@ impl HttpConfig {
             tags_header: None,
             reads_back: true,
         }
+    }
+
+    /// Declares that the origin takes a key such as `a/` or `#a` for the name of one item, as most application servers
+    /// do. Such keys are then sent. `.` and keys with a `..` segment never are.
+    #[must_use]
+    pub const fn opaque_keys(mut self, is_declared: bool) -> Self {
+        self.has_opaque_keys = is_declared;
+        self
     }
 
     /// Overrides how the origin's `Cache-Control`, `Expires` and `Age` headers apply (RFC 9111 for shared caches, and
@@ -308,7 +319,8 @@ impl HttpOrigin {
     ///
     /// Returns an error that names the invalid setting.
     pub fn new(config: HttpConfig) -> Result<Self, ConfigError> {
-        let (url, authorization) = UrlTemplate::parse(&config.url)?;
+        let (mut url, authorization) = UrlTemplate::parse(&config.url)?;
+        url.has_opaque_keys = config.has_opaque_keys;
         check_not_found_statuses(&config.not_found_statuses)?;
         let definition = config.definition();
         let source = config.source(&url);

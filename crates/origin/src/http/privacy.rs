@@ -43,8 +43,8 @@ impl PrivacyCheck {
             return true;
         }
         let is_ignored = |name: &[u8]| self.ignored_cookies.iter().any(|pattern| pattern.matches(name));
-        let directives = [Some(cache_control(response, &CACHE_CONTROL)), targeted_directives(response)];
-        let checks = directives.iter().flatten().map(|directives| check_prohibitions(directives, response, is_ignored));
+        let directives = targeted_directives(response).chain([cache_control(response, &CACHE_CONTROL)]);
+        let checks = directives.map(|directives| check_prohibitions(&directives, response, is_ignored));
         let prohibitions: Vec<Prohibition> = checks.filter_map(Result::err).collect();
         if prohibitions.is_empty() {
             return false;

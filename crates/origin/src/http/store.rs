@@ -53,7 +53,8 @@ impl HttpOrigin {
     async fn write(&self, update: Update, kind: WriteKind) -> Result<(), UpdateError> {
         let version = update.version;
         let is_delete = update.change == Change::Delete;
-        let url = self.url.for_key(&update.key).map_err(|error| UpdateError::Refused(error.into()))?;
+        let url = if is_delete { self.url.for_delete(&update.key) } else { self.url.for_key(&update.key) };
+        let url = url.map_err(|error| UpdateError::Refused(error.into()))?;
         let request = self
             .build_write_request(url, update)
             .map_err(|reason| self.refused_error(format_args!("can't be sent this request: {reason}")))?;

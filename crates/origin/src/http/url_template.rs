@@ -37,6 +37,8 @@ pub(super) struct UrlTemplate {
     key_segments: Vec<Box<str>>,
     /// Whether the placeholder is `{+key}`, which appears only once.
     pub(super) is_reserved: bool,
+    /// Whether the server is known to take a key such as `a/` for the name of one item.
+    pub(super) has_opaque_keys: bool,
 }
 
 impl UrlTemplate {
@@ -80,7 +82,7 @@ impl UrlTemplate {
         }
         let segments = reserved::split_query(path).0.split('/');
         let key_segments = segments.filter(|segment| segment.contains(PLACEHOLDER)).map(Box::from).collect();
-        let template = Self { scheme, authority, parts, key_segments, is_reserved };
+        let template = Self { scheme, authority, parts, key_segments, is_reserved, has_opaque_keys: false };
         // If the URL is valid for the longest encoded key, it is valid for every key.
         let longest = "%FF".repeat(KEY_LEN_MAX);
         template
@@ -107,16 +109,26 @@ impl UrlTemplate {
         self.with_target(target).map_err(Error::origin)
     }
 
+    /// Like [`for_key`](Self::for_key), but a key that is a path must not end like a folder either.
+    pub(super) fn for_delete(&self, key: &Key) -> Result<Uri, Error> {
+        let path = key.as_bytes().split(|byte| *byte == b'?').next().unwrap_or_default();
+        let is_path = self.is_reserved && !self.parts[0].contains('?');
+        if is_path && !self.has_opaque_keys && may_name_collection(path) {
+            return Err(collection_error());
+        }
+        self.for_key(key)
+    }
+
     /// Returns the path and query with `encoded` in place of `{key}`.
     fn expand(&self, encoded: &str) -> Result<String, Error> {
         let mut segments = self.key_segments.iter().map(|segment| segment.replace(PLACEHOLDER, encoded));
         if segments.any(|segment| may_have_parent_segment(segment.as_bytes())) {
             return Err(Error::new(ErrorKind::Invalid, "the key may lead out of the origin's path: remove its .."));
         }
-        if !self.key_segments.is_empty() && may_name_collection(encoded.as_bytes()) {
-            let message =
-                "the key may name a whole collection at the origin: begin and end it with the name of an item";
-            return Err(Error::new(ErrorKind::Invalid, message));
+        // Every server resolves a lone dot.
+        let is_one_name = self.has_opaque_keys && encoded != "%2E";
+        if !self.key_segments.is_empty() && !is_one_name && may_name_collection(encoded.as_bytes()) {
+            return Err(collection_error());
         }
         Ok(self.parts.join(encoded))
     }
@@ -157,6 +169,12 @@ fn basic_auth(userinfo: &str) -> Option<HeaderValue> {
     let mut value = HeaderValue::try_from(format!("Basic {}", BASE64_STANDARD.encode(credentials))).ok()?;
     value.set_sensitive(true);
     Some(value)
+}
+
+fn collection_error() -> Error {
+    let message = "the key may name a whole collection at the origin: begin and end it with the name of an item, or set \
+                   the origin's opaque_keys if it has no folders";
+    Error::new(ErrorKind::Invalid, message)
 }
 
 #[cfg(test)]

@@ -99,6 +99,7 @@ impl HttpService for ObjectConnector {
     async fn call(&self, mut request: HttpRequest) -> Result<HttpResponse, HttpError> {
         restore_empty_segments(&mut request, &self.signer).await?;
         let transient = if request.method().is_safe() { HttpErrorKind::Interrupted } else { HttpErrorKind::Unknown };
+        let is_listing = request.method() == "PROPFIND";
         let response = self.client.request(request).await.map_err(|error| {
             let kind = if error.is_connect() { HttpErrorKind::Connect } else { transient };
             HttpError::new(kind, error)
@@ -107,7 +108,8 @@ impl HttpService for ObjectConnector {
         // For a request to the wrong region, S3 returns a redirect without a `Location`.
         let is_region_redirect =
             status.is_redirection() && status != StatusCode::NOT_MODIFIED && !response.headers().contains_key(LOCATION);
-        if !status.is_client_error() && !status.is_server_error() && !is_region_redirect {
+        let is_no_list = is_listing && status != StatusCode::MULTI_STATUS;
+        if !status.is_client_error() && !status.is_server_error() && !is_region_redirect && !is_no_list {
             let broken = move |error| HttpError::new(transient, error);
             return Ok(response.map(|body| HttpResponseBody::new(body.map_err(broken))));
         }

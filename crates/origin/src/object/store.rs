@@ -158,7 +158,8 @@ fn refuses_listing(error: &Error) -> bool {
     match find_source::<StatusError>(error) {
         Some(StatusError { pause: Some(_), .. }) => false,
         Some(StatusError { status, .. }) => *status == StatusCode::NOT_IMPLEMENTED || !is_failure(*status),
-        None => find_source::<HttpError>(error).is_none(),
+        // A list that can't be read may still be that of a folder.
+        None => !matches!(error, Error::Generic { .. }),
     }
 }
 

@@ -82,6 +82,16 @@ async fn http_origin_refuses_a_key_that_names_a_collection() {
 }
 
 #[tokio::test]
+async fn http_origin_deletes_no_folder_by_a_key_that_is_a_path() {
+    let server = empty_server().await;
+    for name in FOLDER_KEYS.into_iter().chain(["a/?force"]) {
+        let result = http_origin(&server, "/files/{+key}").update(delete(&key(name), 1)).await;
+        assert!(matches!(result, Err(UpdateError::Refused(_))), "{name}: {result:?}");
+    }
+    assert!(server.requests().is_empty());
+}
+
+#[tokio::test]
 async fn http_origin_sends_keys_that_name_an_item() {
     let server = empty_server().await;
     for (path, name, target) in [
@@ -97,6 +107,23 @@ async fn http_origin_sends_keys_that_name_an_item() {
         assert_eq!(load(&http_origin(&server, path), name).await.unwrap(), Loaded::nothing());
         assert_eq!(server.requests().pop().unwrap().target(), target);
     }
+}
+
+#[tokio::test]
+async fn opaque_keys_are_sent_unless_every_server_resolves_them() {
+    let server = empty_server().await;
+    for (path, name, is_sent) in [
+        ("/tags/{key}", "#rust", true),
+        ("/tags/{key}", "a/", true),
+        ("/tags/{+key}", "7/", true),
+        ("/tags/{key}", ".", false),
+        ("/tags/{key}", "../a", false),
+        ("/tags/{+key}", "./", false),
+    ] {
+        let origin = HttpOrigin::new(HttpConfig::new(format!("http://{}{path}", server.addr())).opaque_keys(true));
+        assert_eq!(origin.unwrap().update(delete(&key(name), 1)).await.is_ok(), is_sent, "{path} {name}");
+    }
+    assert_eq!(server.requests().len(), 3);
 }
 
 #[tokio::test]
@@ -130,7 +157,13 @@ async fn cloud_origin_sends_no_key_of_only_slashes() {
 
 #[tokio::test]
 async fn webdav_delete_is_sent_unless_the_check_for_a_folder_fails_for_now() {
-    for (status, is_sent) in [("405 Not Allowed", true), ("501 Unknown", true), ("503 Busy\r\nRetry-After: 1", false)] {
+    for (status, is_sent) in [
+        ("405 Not Allowed", true),
+        ("501 Unknown", true),
+        ("200 Not WebDAV", true),
+        ("207 Unreadable", false),
+        ("503 Busy\r\nRetry-After: 1", false),
+    ] {
         let answer = move |method: &str| if method == "PROPFIND" { status } else { "204 No Content" };
         let server = Server::start(move |received| MockResponse::new(answer(received.method()), "")).await;
         let origin = ObjectOrigin::open(ObjectConfig::new(format!("http://{}/public", server.addr()))).unwrap();

@@ -109,6 +109,9 @@ section! {
         /// in the URL are sent as basic authentication. `{+key}` keeps the key's `/`, `?`, `&` and `=`; see
         /// [A whole API](../origins/http.md#a-whole-api).
         url: Secret = KeyUrl, Mandatory;
+        /// Declares that the origin takes a key such as `a/` or `#a` for the name of one item, and never for a folder.
+        /// Otherwise such a key [gets 400](../origins/http.md).
+        opaque_keys: bool = Boolean, Default("false");
         /// Overrides [how the origin's `Cache-Control` applies](../origins/http.md#how-long-values-are-cached). With
         /// `true`, it can also lengthen the group's `ttl` and stale windows. With `false`, every response is cached for
         /// all clients, even a private one.

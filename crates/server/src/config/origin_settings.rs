@@ -45,6 +45,7 @@ impl HttpOriginConfig {
             .not_found_statuses(self.not_found_statuses.iter().copied())
             .follow_redirects(self.follow_redirects)
             .redirect_hosts(&self.redirect_hosts)
+            .opaque_keys(self.opaque_keys)
             .ignore_cookies(&self.ignore_cookies)
             .keep_headers(&self.keep_headers)
             .read_back(self.read_back);

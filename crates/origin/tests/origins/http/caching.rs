@@ -199,6 +199,7 @@ async fn response_for_one_client_is_private_unless_cache_control_is_ignored() {
         ("Cache-Control: max-age=60\r\nVary: Accept, *", true),
         ("Set-Cookie: session=1\r\nCache-Control: public, max-age=60", true),
         ("Surrogate-Control: no-store", true),
+        ("CDN-Cache-Control: max-age=60\r\nSurrogate-Control: no-store", true),
         ("CDN-Cache-Control: private\r\nCache-Control: max-age=60", true),
         ("CDN-Cache-Control: max-age=60\r\nCache-Control: no-store", true),
         ("Cache-Control: public; max-age=60", true),
@@ -245,13 +246,16 @@ async fn cookie_on_a_304_or_on_the_way_to_a_404_prevents_caching() {
 #[tokio::test]
 async fn headers_for_cdns_shorten_the_lifetime_but_do_not_extend_it() {
     for (headers, seconds) in [
-        ("CDN-Cache-Control: max-age=5\r\nCache-Control: max-age=60", 5),
-        ("CDN-Cache-Control: max-age=600\r\nCache-Control: max-age=60", 60),
-        ("Surrogate-Control: no-cache\r\nCache-Control: max-age=60", 0),
-        ("Surrogate-Control: max-age=30\r\nAge: 10", 20),
+        ("CDN-Cache-Control: max-age=5\r\nCache-Control: max-age=60", Some(5)),
+        ("CDN-Cache-Control: max-age=600\r\nCache-Control: max-age=60", Some(60)),
+        ("Surrogate-Control: no-cache\r\nCache-Control: max-age=60", Some(0)),
+        ("Surrogate-Control: max-age=0", Some(0)),
+        ("Surrogate-Control: max-age=31536000, stale-if-error=60", None),
     ] {
         let server = Server::start(move |_| MockResponse::new(&format!("200 OK\r\n{headers}"), "x")).await;
-        assert_eq!(load(&origin(&server), "k").await.unwrap().ttl, Some(Duration::from_secs(seconds)), "{headers}");
+        let loaded = load(&origin(&server), "k").await.unwrap();
+        assert_eq!(loaded.ttl, seconds.map(Duration::from_secs), "{headers}");
+        assert!(value(loaded).reuse().stale_if_error.is_none_or(|window| window.is_zero()), "{headers}");
     }
 }
 
