@@ -6,6 +6,7 @@ use futures_util::future::{BoxFuture, join_all};
 use tokio::time::Instant;
 
 use super::{
+    alias,
     cache::LocalCache,
     invalidation::{InvalidationPath, KeyRemoval},
     journal::GroupJournal,
@@ -14,12 +15,13 @@ use super::{
     read::ReadPath,
 };
 use crate::{
-    Change, Error, Key, Moment, Store, Update, UpdateError, Value,
+    Change, Error, Key, Moment, Store, Update, UpdateError, Value, Version,
     cluster::Cluster,
     message::{Settled, Settlement},
     ownership::SlotGate,
     ports::origin_store::Applied,
     stats::RequestResult,
+    store::TagList,
 };
 
 pub(crate) struct FlushPath {
@@ -68,24 +70,23 @@ impl FlushPath {
     pub(super) async fn settle(&self, settlements: Vec<Settlement>) -> Result<(), Error> {
         let doubtful = self.journal.settle(settlements).await?;
         // Invalidate last. While the record exists, a get would cache it again.
-        let replace = async |settlement| {
-            self.invalidate(settlement).await;
-            self.read_back(&settlement.key).await;
-        };
-        join_all(doubtful.iter().map(replace)).await;
+        join_all(doubtful.iter().map(|settlement| self.invalidate(settlement))).await;
+        for Settlement { key, version, .. } in doubtful.into_iter().filter(|it| self.origin.has_flushed_put(&it.key)) {
+            // The group's further flushes must not wait for a slow load.
+            self.cluster.runtime().spawn(self.read_back(key, version));
+        }
         Ok(())
     }
 
     /// Loads the key of a put that has a ttl or tags, while those can still be added to the origin's value.
-    async fn read_back(&self, key: &Key) {
-        if !self.origin.has_flushed_put(key) {
-            return;
+    fn read_back(&self, key: Key, version: Version) -> impl Future<Output = ()> + use<> {
+        let (reads, origin, group) = (self.reads.clone(), self.origin.clone(), self.cache.name().clone());
+        async move {
+            if let Err(error) = reads.get_again(key.as_bytes(), Instant::now() + origin.hard_timeout()).await {
+                tracing::debug!(%group, %error, "a flushed put is not read back, so it is not cached");
+            }
+            origin.forget_flushed_put(&key, version);
         }
-        let deadline = Instant::now() + self.cache.config().hard_timeout;
-        if let Err(error) = self.reads.get_again(key.as_bytes(), deadline).await {
-            tracing::debug!(group = %self.cache.name(), %error, "a flushed put is not read back, so it is not cached");
-        }
-        self.origin.forget_flushed_put(key);
     }
 
     /// Invalidates a key on all nodes, so that the next get returns what the origin has made of the write.
@@ -167,24 +168,24 @@ impl Store for MeteredStore {
     fn update_many(&self, updates: Vec<Update>) -> BoxFuture<'_, Vec<Result<(), UpdateError>>> {
         Box::pin(async move {
             let timer = self.start_timer();
-            let keys: Vec<Key> = updates.iter().map(|update| update.key.clone()).collect();
             let (origin, reads_back) = (&self.path.origin, self.store.reads_back());
-            let updates = Vec::from_iter(updates.into_iter().map(|update| origin.as_spelled(update)));
-            let described_puts = Vec::from_iter(updates.iter().map(put_with_ttl_or_tags));
+            let flushes = Vec::from_iter(updates.iter().map(|it| (it.key.clone(), it.version, ttl_and_tags(it))));
+            let updates = updates.into_iter().map(|update| origin.as_spelled(update)).collect();
             let results = self.store.flush_and_confirm(updates).await;
             timer.finish(&results);
-            let note = |((key, put), result): ((Key, Option<Value>), Result<Applied, UpdateError>)| {
+            let note = |((key, version, metadata), result): ((Key, _, Option<Value>), Result<Applied, UpdateError>)| {
                 let is_doubtful =
                     result? == Applied::Unconfirmed || origin.may_be_alias(&key) || origin.may_miss_changes(&key);
-                if let Some(put) = put.filter(|_| reads_back && !is_doubtful) {
-                    origin.remember_flushed_put(key.clone(), put);
+                match metadata.filter(|_| reads_back && !is_doubtful) {
+                    Some(metadata) => origin.remember_flushed_put(key.clone(), version, metadata),
+                    None => origin.forget_flushed_put(&key, version),
                 }
                 if is_doubtful || reads_back {
                     self.path.journal.invalidate_once_settled(key);
                 }
                 Ok(())
             };
-            keys.into_iter().zip(described_puts).zip(results).map(note).collect()
+            flushes.into_iter().zip(results).map(note).collect()
         })
     }
 
@@ -193,7 +194,13 @@ impl Store for MeteredStore {
     }
 }
 
-fn put_with_ttl_or_tags(update: &Update) -> Option<Value> {
-    let Change::Put(value) = &update.change else { return None };
-    (value.expiry().is_some() || !value.tag_list().is_empty()).then(|| value.clone())
+/// Returns an empty value with the metadata of a put, if that has a ttl or tags.
+fn ttl_and_tags(update: &Update) -> Option<Value> {
+    let Change::Put(put) = &update.change else { return None };
+    if put.expiry().is_none() && put.tag_list().is_empty() {
+        return None;
+    }
+    let (put, _) = alias::take_spelling(put.clone());
+    let metadata = Value::from("").with_optional_content_type(put.content_type().map(Box::from));
+    Some(metadata.with_tag_list(TagList::from_tags(put.tag_list().iter().copied())?).with_expiry(put.expiry()))
 }

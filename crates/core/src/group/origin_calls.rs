@@ -21,7 +21,7 @@ use super::{
     host::GroupHost,
 };
 use crate::{
-    Change, Error, ErrorKind, Key, Moment, Update, Value, View,
+    Change, Error, ErrorKind, Key, Moment, Update, Value, Version, View,
     cluster::Cluster,
     flight::WaitError,
     message::{EntryPage, PeerWrite, SaltedSource, WriteOp},
@@ -38,9 +38,15 @@ pub(super) struct OriginCalls {
     cache: Arc<LocalCache>,
     origin: Option<Origin>,
     has_feed: AtomicBool,
-    /// The write-behind puts that are about to be read back, each with the time of its flush. It holds no more than the
-    /// flushes that wait to be settled.
-    flushed_puts: Mutex<HashMap<Key, (Value, Moment)>>,
+    /// The write-behind puts that are about to be read back. Each stays for at most one load after it is settled.
+    flushed_puts: Mutex<HashMap<Key, FlushedPut>>,
+}
+
+struct FlushedPut {
+    /// Has the put's tags and media type, and what remained of its ttl as its expiry.
+    metadata: Value,
+    version: Version,
+    flushed_at: Moment,
 }
 
 impl OriginCalls {
@@ -153,17 +159,21 @@ impl OriginCalls {
             && !self.cache.config().has_one_spelling
     }
 
-    /// Gives the loads of `key` the metadata of a put that has just been flushed. Its expiry is what remains of its ttl.
-    pub(super) fn remember_flushed_put(&self, key: Key, put: Value) {
-        self.flushed_puts.lock().insert(key, (put, self.cache.now()));
+    /// Gives the loads of `key` the metadata of a put that has just been flushed.
+    pub(super) fn remember_flushed_put(&self, key: Key, version: Version, metadata: Value) {
+        self.flushed_puts.lock().insert(key, FlushedPut { metadata, version, flushed_at: self.cache.now() });
     }
 
     pub(super) fn has_flushed_put(&self, key: &Key) -> bool {
         self.flushed_puts.lock().contains_key(key)
     }
 
-    pub(super) fn forget_flushed_put(&self, key: &Key) {
-        self.flushed_puts.lock().remove(key);
+    /// Forgets the flushed put of `key`, unless it is newer than `version`.
+    pub(super) fn forget_flushed_put(&self, key: &Key, version: Version) {
+        let mut puts = self.flushed_puts.lock();
+        if puts.get(key).is_some_and(|put| put.version <= version) {
+            puts.remove(key);
+        }
     }
 
     /// Rejects the load if the key or the origin is backing off after failures.
@@ -234,7 +244,7 @@ impl OriginCalls {
             return OriginValue { ttl: Some(Duration::ZERO), ..loaded };
         }
         if self.cache.writes_behind()
-            && let Some((put, flushed_at)) = self.flushed_puts.lock().get(key)
+            && let Some(FlushedPut { metadata: put, flushed_at, .. }) = self.flushed_puts.lock().get(key)
         {
             let put_ttl = put.expiry().map(|left| left.saturating_sub(self.cache.now().since(*flushed_at)));
             return add_put_metadata(loaded, put, put_ttl);

@@ -74,7 +74,7 @@ pub enum KeySpelling {
         /// Whether the origin stores a new key as it is spelled, so that it must get the writer's spelling.
         is_stored: bool,
     },
-    /// The origin has not been reached yet, and the key may stand for one of these.
+    /// The key may stand for one of these. The origin has not been reached yet, or its rule is not known.
     Unknown(Vec<Key>),
 }
 

@@ -289,7 +289,11 @@ impl Loader for PostgresOrigin {
         let canonical =
             self.pattern.respell(key, |place, part| spellings[place].key_type.canonical(part).map(Cow::into_owned));
         let is_stored = spellings[0].key_type == KeyType::Citext;
-        canonical.map_or(KeySpelling::Canonical, |canonical| KeySpelling::Alias { canonical, is_stored })
+        if let Some(canonical) = canonical {
+            return KeySpelling::Alias { canonical, is_stored };
+        }
+        let twin = self.pattern.respell(key, |place, part| spellings[place].ascii_twin(part));
+        twin.map_or(KeySpelling::Canonical, |twin| KeySpelling::Unknown(vec![twin]))
     }
 
     fn has_unknown_spellings(&self, key: &Key) -> bool {

@@ -60,6 +60,14 @@ impl PartSpelling {
         Self { key_type: KeyType::Citext, unknown: Some(unknown) }
     }
 
+    /// Returns the ASCII value, which is cached, that the locale may take `value` for. Only two letters outside ASCII
+    /// have their lower case in it.
+    pub(super) fn ascii_twin(self, value: &[u8]) -> Option<Vec<u8>> {
+        let text = str::from_utf8(value).ok().filter(|text| self.key_type == KeyType::Citext && !text.is_ascii())?;
+        let twin = text.replace('İ', "i").replace('\u{212A}', "k");
+        twin.is_ascii().then(|| twin.into_bytes())
+    }
+
     /// Returns why `value` may have spellings that are not mapped to its canonical one, if it may.
     pub(super) fn why_unknown(self, value: &[u8]) -> Option<&'static str> {
         let has_other_case = |char: char| !char.is_ascii() && (char.is_lowercase() || char.is_uppercase());

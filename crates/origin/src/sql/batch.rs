@@ -4,14 +4,14 @@
 //! other's key in it. So a statement is used only in the forms that are recognized here, and otherwise each key is
 //! loaded with `select`.
 
-use super::shape::{as_strs, tokenize_with_tables};
+use super::shape::{as_strs, calls_aggregate, tokenize_with_tables};
 
 type Words<'sql> = &'sql [&'sql str];
 
 /// The words that end a condition of `WHERE` or `ON`.
-const CONDITION_ENDS: [&str; 15] = [
+const CONDITION_ENDS: [&str; 16] = [
     ",", "join", "inner", "left", "right", "full", "cross", "natural", "where", "group", "having", "window", "order",
-    "limit", "for",
+    "limit", "offset", "for",
 ];
 
 /// Returns why `select_many` must not be used, if so. `first_column` is the name of its first column.
@@ -21,16 +21,24 @@ pub(crate) fn find_batch_flaw(select: &str, select_many: &str, first_column: &st
     if outer_places(&many).any(|at| ["union", "intersect", "except"].contains(&many[at])) {
         return Some("it combines several queries");
     }
+    if many.iter().filter(|word| **word == "$1").count() > 1 {
+        return Some("it uses the keys twice");
+    }
     let elements = key_elements(&many);
     let many_conditions = conditions(&many);
     let compared = Vec::from_iter(many_conditions.iter().filter_map(|it| compared_with_keys(it, &elements)));
 
     let first = first_expression(&many, first_column);
     let first = as_strs(&first);
-    let is_key = elements.iter().any(|element| is_same(&first, &[element]))
-        || compared.iter().any(|column| is_same(&first, column) || is_same(&first, unfolded(column)));
-    if !is_key {
+    let is_key = |expression: Words<'_>| {
+        elements.iter().any(|element| is_same(expression, &[element]))
+            || compared.iter().any(|column| is_same(expression, column) || is_same(expression, unfolded(column)))
+    };
+    if !is_key(&first) {
         return Some("its first column is not the one that it compares with the keys");
+    }
+    if mixes_keys(&many, is_key) {
+        return Some("an aggregate, a window or OFFSET covers the rows of several keys");
     }
     conditions(&select).into_iter().find_map(|condition| match other_operand(condition, |operand| operand == ["$1"]) {
         Some(column) if compared.iter().any(|other| is_same(column, other)) => None,
@@ -73,6 +81,32 @@ fn split_before<'sql>(words: Words<'sql>, ends: &[&str]) -> (Words<'sql>, Words<
     words.split_at(outer_places(words).find(|at| ends.contains(&words[*at])).unwrap_or(words.len()))
 }
 
+/// Returns whether a row of the outer query may depend on those of other keys.
+fn mixes_keys(words: Words<'_>, is_key: impl Fn(Words<'_>) -> bool) -> bool {
+    let own = without_subqueries(words);
+    let is_grouped_by_key = match split_before(&own, &["group"]) {
+        (_, ["group", "by", rest @ ..]) => {
+            let (list, _) = split_before(rest, &["having", "window", "order", "limit"]);
+            list.split(|word| *word == ",").any(|item| item == ["1"] || is_key(item))
+        }
+        _ => !calls_aggregate(&own),
+    };
+    !is_grouped_by_key || own.contains(&"over") || own.contains(&"offset")
+}
+
+fn without_subqueries<'sql>(mut words: Words<'sql>) -> Vec<&'sql str> {
+    let mut own = Vec::new();
+    while let [first, rest @ ..] = words {
+        if *first == "(" && matches!(rest.first(), Some(&("select" | "with"))) {
+            words = &words[outer_places(words).next().unwrap_or(words.len())..];
+        } else {
+            own.push(*first);
+            words = rest;
+        }
+    }
+    own
+}
+
 /// Returns the conditions of the outer query that must all hold.
 fn conditions(words: Words<'_>) -> Vec<Words<'_>> {
     let (_, body) = split_before(words, &["from"]);
@@ -86,6 +120,9 @@ fn conditions(words: Words<'_>) -> Vec<Words<'_>> {
         }
         conditions.push(clause);
     }
+    for at in outer_places(body).filter(|at| body[*at] == "using") {
+        conditions.extend(body[at..].split_inclusive(|word| *word == ")").next());
+    }
     conditions
 }
 
@@ -96,7 +133,7 @@ fn key_elements(words: Words<'_>) -> Vec<String> {
         let [function @ ("unnest" | "json_each"), "(", "$1", ")", rest @ ..] = &body[at..] else { return None };
         let rest = rest.strip_prefix(&["with", "ordinality"]).unwrap_or(rest);
         let rest = rest.strip_prefix(&["as"]).unwrap_or(rest);
-        let alias = rest.first().filter(|word| **word != "on" && !CONDITION_ENDS.contains(word));
+        let alias = rest.first().filter(|word| !["on", "using"].contains(word) && !CONDITION_ENDS.contains(word));
         let table = alias.unwrap_or(function);
         Some(match rest {
             _ if *function == "json_each" => format!("{table}.value"),
@@ -109,11 +146,13 @@ fn key_elements(words: Words<'_>) -> Vec<String> {
 
 /// Returns the expression that a condition requires to be one of the keys.
 fn compared_with_keys<'sql>(condition: Words<'sql>, elements: &[String]) -> Option<Words<'sql>> {
+    let is_element = |operand: Words<'_>| elements.iter().any(|element| is_same(operand, &[element]));
     match condition {
         [column @ .., "=", "any", "(", "$1", ")"]
         | [column @ .., "in", "(", "select", "unnest", "(", "$1", ")", ")"]
         | [column @ .., "in", "(", "select", "value", "from", "json_each", "(", "$1", ")", ")"] => Some(column),
-        _ => other_operand(condition, |operand| elements.iter().any(|element| is_same(operand, &[element]))),
+        ["using", "(", column @ .., ")"] => is_element(column).then_some(column),
+        _ => other_operand(condition, is_element),
     }
 }
 
@@ -136,7 +175,11 @@ fn unfolded(operand: Words<'_>) -> Words<'_> {
 /// Returns the first expression that the outer query selects, with `first_column` in place of a `*`.
 fn first_expression(words: Words<'_>, first_column: &str) -> Vec<String> {
     let (_, query) = split_before(words, &["select"]);
-    let list = query.strip_prefix(&["select", "distinct"]).or_else(|| query.get(1..)).unwrap_or_default();
+    let list = match query {
+        [_, "distinct", "on", "(", column, ")", list @ ..] if list.first() == Some(column) => list,
+        [_, "distinct", list @ ..] | [_, list @ ..] => list,
+        [] => query,
+    };
     let (expression, _) = split_before(list, &[",", "as", "from"]);
     let (_, body) = split_before(list, &["from"]);
     let (_, after_first_table) = split_before(body, &[",", "join", "where"]);
@@ -145,7 +188,7 @@ fn first_expression(words: Words<'_>, first_column: &str) -> Vec<String> {
         // A column of this name in another table would be a different one.
         ["*"] if after_first_table.first() != Some(&"where") => vec![format!("*.{name}")],
         [star] if let Some(table) = star.strip_suffix('*') => vec![format!("{table}{name}")],
-        _ => expression.iter().map(|word| (*word).to_owned()).collect(),
+        ["cast", "(", inner @ .., "as", _, ")"] | inner => inner.iter().map(|word| (*word).to_owned()).collect(),
     }
 }
 
@@ -176,6 +219,11 @@ mod tests {
             (JOINED, "SELECT u.id, p.* FROM p JOIN u ON u.p = p.id WHERE (a OR b) AND u.id = ANY($1)"),
             ("SELECT v FROM t WHERE lower(k) = lower($1)", "SELECT k, v FROM t WHERE lower(k) = ANY($1)"),
             ("SELECT v FROM t WHERE d ->> 'k' = $1", "SELECT d ->> 'k', v FROM t WHERE d ->> 'k' = ANY($1)"),
+            (BY_ID, "SELECT DISTINCT ON (id) id, v FROM t WHERE id = ANY($1) ORDER BY id, at"),
+            (BY_ID, "SELECT CAST(id AS text), v FROM t WHERE id = ANY($1)"),
+            (BY_ID, "SELECT id, v FROM unnest($1::int[]) AS asked (id) JOIN t USING (id)"),
+            (BY_ID, "SELECT id, json_agg(v) FROM t WHERE id = ANY($1) GROUP BY a, 1"),
+            (BY_ID, "SELECT id, (SELECT count(*) FROM o WHERE o.t = t.id) FROM t WHERE id = ANY($1)"),
             ("SELECT f($1)", "SELECT k, f(k) FROM unnest($1::int[]) k"),
         ] {
             assert_eq!(find_batch_flaw(select, many, "id"), None, "{many}");
@@ -192,6 +240,12 @@ mod tests {
             (BY_ID, "SELECT id, v FROM t WHERE u IN (SELECT u FROM x WHERE id = ANY($1))", "first column"),
             (BY_ID, "SELECT * FROM f($1)", "first column"),
             (BY_ID, "SELECT id, v FROM t WHERE id = ANY($1) UNION SELECT owner, v FROM t", "several queries"),
+            (BY_ID, "SELECT id, json(json_group_array(v)) FROM t WHERE id = ANY($1)", "several keys"),
+            (BY_ID, "SELECT id, sum(v) FROM t WHERE id = ANY($1) GROUP BY shop", "several keys"),
+            (BY_ID, "SELECT id, rank() OVER (ORDER BY v) FROM t WHERE id = ANY($1)", "several keys"),
+            (BY_ID, "SELECT id, v FROM t WHERE id = ANY($1) OFFSET 1", "several keys"),
+            (BY_ID, "SELECT DISTINCT ON (shop) id, v FROM t WHERE id = ANY($1)", "first column"),
+            (BY_ID, "SELECT id, (SELECT sum(v) FROM o WHERE t = ANY($1)) FROM t WHERE id = ANY($1)", "twice"),
             (BY_ID, "SELECT a.value, v FROM json_each($1) a JOIN t ON id = a.key", "another column"),
             (BY_ID, "SELECT a, v FROM unnest($1) a JOIN t ON lower(id) = lower(a)", "another column"),
             (JOINED, "SELECT * FROM p JOIN u ON u.p = p.id WHERE u.id = ANY($1) AND (a OR b)", "first column"),

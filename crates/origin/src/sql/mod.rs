@@ -14,8 +14,6 @@ use std::time::Duration;
 
 use larder_core::{Error, UpdateError};
 
-#[cfg(feature = "sqlite")]
-pub(crate) use self::parameters::{is_cast_to_integer, is_compared_with_expression};
 pub(crate) use self::{
     batch::{find_batch_flaw, warn_of_unused_batch},
     column_names::check_column_names,
@@ -32,6 +30,11 @@ pub(crate) use self::{
     parameters::replace_parameters,
     shape::{compared_column, inserted_table, is_call},
     text::unterminated,
+};
+#[cfg(feature = "sqlite")]
+pub(crate) use self::{
+    parameters::{is_cast_to_integer, is_compared_with_expression},
+    shape::qualifying_table,
 };
 use crate::{ConfigError, definition::Definition};
 

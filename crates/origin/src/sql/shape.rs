@@ -144,12 +144,34 @@ fn stores_selected_column(select: &[&str], write: &[&str]) -> bool {
     })
 }
 
+pub(super) fn calls_aggregate(words: &[&str]) -> bool {
+    let is_aggregate = |name: &str| AGGREGATES.contains(&name) || name.contains("agg") || name.contains("group_");
+    words.windows(2).any(|words| words[1] == "(" && is_aggregate(words[0]))
+}
+
+/// Returns the table, in lower case, that a statement names before the column that it compares with its key.
+#[cfg(feature = "sqlite")]
+pub(crate) fn qualifying_table(sql: &str) -> Option<String> {
+    let words = tokenize_with_tables(sql);
+    let words = as_strs(&words);
+    let (qualifier, _) = words.windows(3).find_map(|words| match words {
+        [column, "=", "$1"] | ["$1", "=", column] => column.rsplit_once('.'),
+        _ => None,
+    })?;
+    (0..words.len()).find_map(|at| match words[at..] {
+        ["from" | "join" | ",", table, "as", alias, ..] | ["from" | "join" | ",", table, alias, ..]
+            if alias == qualifier =>
+        {
+            Some(table.to_owned())
+        }
+        ["from" | "join" | ",", table, ..] if table == qualifier => Some(table.to_owned()),
+        _ => None,
+    })
+}
+
 /// Returns the table of a `select` that reads only one, and returns nothing if it has no matching row.
 fn selected_table<'words>(select: &[&'words str]) -> Option<&'words str> {
-    let is_aggregate = |name: &str| AGGREGATES.contains(&name) || name.contains("agg") || name.contains("group_");
-    if select.iter().filter(|word| **word == "select").count() != 1
-        || select.windows(2).any(|words| words[1] == "(" && is_aggregate(words[0]))
-    {
+    if select.iter().filter(|word| **word == "select").count() != 1 || calls_aggregate(select) {
         return None;
     }
     match select[select.iter().position(|word| *word == "from")?..] {
@@ -189,8 +211,13 @@ impl KeyUse {
         let is_once = words.iter().filter(|word| **word == "$1").count() == 1;
         let is_word = |word: &str| word.chars().all(super::is_identifier_char);
         // A name that the statement gives to an expression may hide a column of another type.
-        let is_column =
-            |word: &str| is_word(word) && !words.windows(2).any(|pair| pair == ["as", word] || pair == [")", word]);
+        let is_given_at = |at: usize| match words[..=at] {
+            // An ORM names each column after itself.
+            [.., "select" | ",", column, "as", name] => column != name,
+            [.., "as" | ")", _] => true,
+            _ => false,
+        };
+        let is_column = |word: &str| is_word(word) && !(0..words.len()).any(|at| words[at] == word && is_given_at(at));
         let comparison = (0..words.len()).find_map(|at| match &words[at..] {
             ["where" | "and" | "or" | "on" | "(", column, "=", "$1", rest @ ..]
             | ["where" | "and" | "or" | "on" | "(", "$1", "=", column, rest @ ..]

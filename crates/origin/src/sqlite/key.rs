@@ -11,7 +11,7 @@ use rusqlite::{
     types::ValueRef,
 };
 
-use crate::sql::{KeyPattern, KeyUse, find_key_column};
+use crate::sql::{KeyPattern, KeyUse, find_key_column, qualifying_table};
 
 /// Below this, every whole number is exact as a float, and so has only one canonical spelling.
 const EXACT_FLOAT_MAX: f64 = 1e15;
@@ -193,7 +193,8 @@ fn canonical_number(text: &str) -> Option<String> {
     text.parse::<f64>().ok().filter(|real| real.abs() < EXACT_FLOAT_MAX).map(|real| (real + 0.0).to_string())
 }
 
-/// Returns the tables from which `select` reads `column`, as reported by SQLite's authorizer.
+/// Returns the tables from which `select` may read the `column` that it compares with the key, as reported by SQLite's
+/// authorizer.
 fn tables_with_column(connection: &mut Connection, select: &str, column: &str) -> rusqlite::Result<Vec<String>> {
     let tables = Arc::new(Mutex::new(Vec::new()));
     let (found, name) = (Arc::clone(&tables), column.to_owned());
@@ -211,6 +212,12 @@ fn tables_with_column(connection: &mut Connection, select: &str, column: &str) -
     let mut tables = std::mem::take(&mut *tables.lock());
     tables.sort();
     tables.dedup();
+    // A view has no metadata, and its tables are listed too.
+    if let Some(named) = qualifying_table(select)
+        && connection.column_metadata(None, &*named, column).is_ok()
+    {
+        tables.retain(|table| table.to_lowercase() == named);
+    }
     Ok(tables)
 }
 

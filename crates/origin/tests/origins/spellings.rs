@@ -9,7 +9,7 @@ use larder_core::{
     internal::KeySpelling,
     peer::Condition,
 };
-use larder_origin::{PostgresConfig, PostgresOrigin, SqliteConfig, SqliteOrigin};
+use larder_origin::{PostgresConfig, PostgresOrigin, SqlFormat, SqliteConfig, SqliteOrigin};
 use larder_testkit::{log::LogCapture, servers::postgres::PostgresServer};
 
 use crate::{
@@ -393,6 +393,7 @@ async fn postgres_key_with_unknown_spellings_is_not_cached_beside_writes() {
     admin.run("CREATE COLLATION unaccented (provider = icu, locale = 'und-u-ks-level1', deterministic = false)");
     for (column, spellings, caches_ascii) in [
         ("text COLLATE loose", ["émile", "e\u{301}mile"], true),
+        ("text COLLATE loose", ["kelvin", "\u{212A}ELVIN"], true),
         ("text COLLATE unaccented", ["émile", "emile"], false),
         ("jsonb", [r#"{"a":1}"#, r#"{"a": 1}"#], false),
     ] {
@@ -482,5 +483,20 @@ async fn postgres_tag_covers_its_part_in_any_spelling() {
         admin.run(&format!("INSERT INTO t VALUES ('{part}', 'old')"));
         let origin = || PostgresOrigin::new(PostgresConfig::new(server.url(), SELECT_PAGE).key("{k}:{n}")).unwrap();
         assert_tag_covers_its_part_in_any_spelling(origin, part, |sql| admin.run(sql)).await;
+    }
+}
+
+/// A group that writes would not cache these queries otherwise.
+#[test]
+fn sqlite_spellings_are_known_beside_aliases_and_namesakes() {
+    let database = Database::new("CREATE TABLE users (id INTEGER, org TEXT, v); CREATE TABLE orgs (id TEXT, name)");
+    for select in [
+        "SELECT users.id AS id, users.v AS v FROM users WHERE users.id = $1",
+        "SELECT u.v, o.name FROM users u JOIN orgs AS o ON o.id = u.org WHERE u.id = $1",
+        "SELECT v, name FROM orgs JOIN users ON orgs.id = org WHERE $1 = users.id",
+    ] {
+        let origin = SqliteOrigin::open(SqliteConfig::new(&database.url, select).format(SqlFormat::Row)).unwrap();
+        assert_eq!(origin.unknown_spellings(), None, "{select}");
+        assert!(matches!(origin.key_spelling(&key("007")), KeySpelling::Alias { .. }), "{select}");
     }
 }

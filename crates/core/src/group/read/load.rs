@@ -241,6 +241,10 @@ impl ReadPath {
                         // The origin may yet apply a write, and another load may show it to a later caller first (P3).
                         pending.leader().seal();
                     }
+                    if self.origin.may_miss_changes(&pending.key) {
+                        // A write in another spelling would not detach this flight (G9).
+                        pending.leader().seal();
+                    }
                     // The slot may have left and returned while the load was queued.
                     self.limit_joining(&pending, role);
                     let permit = match room {

@@ -9,6 +9,7 @@ mod edits;
 pub(crate) mod marks;
 mod read_back;
 mod repeated_invalidations;
+mod spellings;
 mod write_through;
 mod writes;
 pub(crate) mod writes_across_views;

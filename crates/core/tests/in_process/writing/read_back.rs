@@ -214,3 +214,12 @@ async fn flushed_put_keeps_its_ttl_and_its_tags() {
         assert_eq!(answer.ttl_left <= Some(Duration::from_secs(5)), put_ttl.is_some(), "{:?}", answer.ttl_left);
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn slow_read_back_does_not_delay_the_flushes() {
+    let (cluster, disk) = start_behind(true);
+    cluster.groups[0].put("k", "hang".into(), Some(ORIGINS_TTL), Condition::Always, TIMEOUT).await.unwrap();
+    let start = Instant::now();
+    disk.flush().await.unwrap();
+    assert!(start.elapsed() < Duration::from_secs(1));
+}
