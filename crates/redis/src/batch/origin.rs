@@ -15,7 +15,7 @@ use larder_core::{
 use super::{Step, origin_error, write::StepRunner};
 use crate::{
     commands::WithOrigin,
-    wire::{ReplyError, Result},
+    wire::{Reply, ReplyError, Result},
 };
 
 /// How often a removal reads its key again because another client has written it meanwhile.
@@ -59,24 +59,30 @@ impl StepRunner<'_> {
         let timeout = group.default_timeout();
         let returns_value = step.command.name == "getdel";
         for attempt in 1..=REMOVAL_ATTEMPTS_MAX {
-            let answer = group.get(&step.key, timeout).await?;
-            let exists = answer.value.is_some();
-            let reply = self.apply(step, &mut Draft::new(answer.value, None))?;
-            let condition = match answer.version {
-                _ if returns_value && !exists => return Ok(reply),
-                Some(version) if returns_value || exists && attempt < REMOVAL_ATTEMPTS_MAX => {
-                    Condition::IfVersion(version)
+            let answer = match group.get(&step.key, timeout).await {
+                Ok(answer) => answer,
+                Err(error) if returns_value => return Err(error.into()),
+                // The origin may still delete a value that is too large or may not be read, and otherwise says why not.
+                Err(_) => {
+                    return Ok(group.delete(&step.key, Condition::Always, timeout).await.map(|_| Reply::Integer(1))?);
                 }
-                // A cached "not found" may be outdated, and a value that is not cached has no lasting version.
-                _ => Condition::Always,
             };
-            match group.delete(&step.key, condition, timeout).await {
+            let exists = answer.value.is_some();
+            // A cached "not found" may be outdated, and a value that is not cached has no lasting version.
+            let can_claim = exists && answer.ttl_left != Some(Duration::ZERO) && attempt < REMOVAL_ATTEMPTS_MAX;
+            let reply = self.apply(step, &mut Draft::new(answer.value, None))?;
+            if returns_value && !exists {
+                return Ok(reply);
+            }
+            let version = answer.version.filter(|_| returns_value || can_claim);
+            match group.delete(&step.key, version.map_or(Condition::Always, Condition::IfVersion), timeout).await {
                 Ok(_) => return Ok(reply),
                 Err(error) if error.kind() == ErrorKind::VersionMismatch => {}
                 Err(error) => return Err(error.into()),
             }
         }
-        Err("ERR GETDEL has deleted nothing, because the value keeps changing or can't be cached: use GET and DEL"
+        Err("ERR GETDEL has deleted nothing, because the value keeps changing or is not cached: try again, or see \
+             larder status"
             .into())
     }
 }
@@ -108,7 +114,7 @@ fn refusal(group: &Group, step: &Step<'_>) -> Option<ReplyError> {
         }
         "getex" if step.args.len() == 1 => return None,
         "getex" | "expire" | "pexpire" | "expireat" | "pexpireat" if writes(group) => {
-            "use SET with EX, or DEL".to_owned()
+            if group.writes_expiry_through() { "use DEL, or SET with EX" } else { "use DEL" }.to_owned()
         }
         _ => return None,
     };

@@ -28,10 +28,10 @@ async fn removals_invalidate_and_fail_if_the_origin_was_meant() {
         ("DEL #", None, Some("redis_del")),
         ("UNLINK #", None, Some("redis_del")),
         ("GETDEL #", Some("GET and DEL"), Some("redis_del")),
-        ("EXPIRE # 0", None, Some("SET with EX")),
-        ("PEXPIREAT # 1", None, Some("SET with EX")),
-        ("EXPIRE # 9", None, Some("SET with EX")),
-        ("GETEX # EX 9", None, Some("SET with EX")),
+        ("EXPIRE # 0", None, Some("use DEL")),
+        ("PEXPIREAT # 1", None, Some("use DEL")),
+        ("EXPIRE # 9", None, Some("use DEL")),
+        ("GETEX # EX 9", None, Some("use DEL")),
         ("FLUSHALL", None, None),
     ] {
         for (key, advice) in [("reports:1", in_read_only_group), ("users:1", in_writing_group)] {
@@ -79,6 +79,14 @@ async fn del_can_be_set_to_delete_at_the_origin() {
     ["1", "2"].into_iter().for_each(|key| cluster.table.set(key, "row"));
     assert_eq!(client.ask("DEL users:1 users:2 users:3; DEL users:1").await, "1; 0");
     assert_eq!(["1", "2"].map(|key| cluster.table.row(key)), [None, None]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn del_deletes_a_value_that_cannot_be_loaded() {
+    let cluster = cluster_with(RedisDel::Delete).await;
+    cluster.table.set("1", &"x".repeat(GroupConfig::default().value_len_max + 1));
+    assert_eq!(cluster.connect(0).ask("DEL users:1").await, "1");
+    assert_eq!(cluster.table.row("1"), None);
 }
 
 #[tokio::test(start_paused = true)]

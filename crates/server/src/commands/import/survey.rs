@@ -55,7 +55,8 @@ impl SourceSurvey {
                 return Err(Failure::usage(format!("{source} is a cluster port, which has only database 0: {advice}")));
             }
             (true, None) => {
-                let advice = "list its redis.prefixes in --source-prefixes, or pass '' if it has none";
+                let advice =
+                    "list its redis.prefixes in --source-prefixes, or pass '' if it has none, and use no --match";
                 return Err(Failure::usage(format!("{source} is a Larder node: {advice}")));
             }
             (false, Some(_)) => {
