@@ -1,94 +1,37 @@
-"""Runs against three nodes, whose addresses `cargo xtask clients` sets. A second `Cache` stands for another process."""
+"""Tests `Cache`. A second `Cache` stands for another process."""
 
-import asyncio
-import os
+import multiprocessing
 import pickle
 import socket
-import uuid
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from datetime import date
-from threading import Event, Semaphore
-from typing import Any, NoReturn
+from threading import Barrier
+from typing import Any
 
 import pytest
 import redis
-import redis.asyncio
+from support import (
+    CLUSTER_URL,
+    URLS,
+    WAIT_MAX,
+    SlowLoad,
+    Waiters,
+    await_disconnect,
+    cache_at,
+    connections_named,
+    is_free,
+    no_load,
+)
 
-import larder_cache
-from larder_cache import AsyncCache, Cache
-
-URLS = os.environ["LARDER_URLS"].split()
-CLUSTER_URL = os.environ["LARDER_CLUSTER_URL"]
-WAIT_MAX = 30
-
-
-class Watched(Cache):
-    """Tells when a caller begins to wait, so that a test can release a load after that."""
-
-    def __init__(self, url: str, waiting: Semaphore) -> None:
-        super().__init__(redis.Redis.from_url(url))
-        self.waiting, self.has_polled = waiting, False
-
-    async def _wait(self, latch: Any, seconds: float) -> None:
-        self.waiting.release()
-        await super()._wait(latch, seconds)
-
-    async def _sleep(self, seconds: float) -> None:
-        if not self.has_polled:
-            self.has_polled = True
-            self.waiting.release()
-        await super()._sleep(seconds)
+from larder_cache import Cache
 
 
-class SlowLoad:
-    def __init__(self, result: Any) -> None:
-        self.result, self.calls, self.started, self.may_end = result, 0, Event(), Event()
-
-    def __call__(self) -> Any:
-        self.calls += 1
-        self.started.set()
-        assert self.may_end.wait(WAIT_MAX)
-        if isinstance(self.result, Exception):
-            raise self.result
-        return self.result
-
-
-def no_load() -> NoReturn:
-    raise AssertionError("the key should be cached")
-
-
-def cache_at(node: int, **options: Any) -> Cache:
-    return Cache(redis.Redis.from_url(URLS[node]), **options)
-
-
-def await_waiters(waiting: Semaphore, count: int) -> None:
-    assert all(waiting.acquire(timeout=WAIT_MAX) for _ in range(count))
-
-
-@pytest.fixture
-def key() -> str:
-    return str(uuid.uuid4())
-
-
-@pytest.fixture
-def threads() -> Iterator[ThreadPoolExecutor]:
-    with ThreadPoolExecutor(100) as pool:
-        yield pool
-
-
-@pytest.fixture
-def closed_url() -> Iterator[str]:
-    with socket.socket() as reserved:
-        reserved.bind(("127.0.0.1", 0))
-        yield f"redis://127.0.0.1:{reserved.getsockname()[1]}"
-
-
-def test_callers_of_three_nodes_cause_one_load(key: str, threads: ThreadPoolExecutor) -> None:
-    load, waiting = SlowLoad({"id": 1}), Semaphore(0)
-    caches = [Watched(url, waiting) for url in URLS]
+def test_callers_of_three_nodes_cause_one_load(key: str, threads: ThreadPoolExecutor, waiters: Waiters) -> None:
+    load = SlowLoad({"id": 1})
+    caches = [cache_at(node) for node in range(3)]
     results = [threads.submit(caches[caller % 3].get_or_load, key, load) for caller in range(99)]
-    await_waiters(waiting, 98)
+    waiters.expect(98)
     load.may_end.set()
     assert [result.result() for result in results] == [{"id": 1}] * 99
     assert load.calls == 1
@@ -98,27 +41,29 @@ def test_callers_of_three_nodes_cause_one_load(key: str, threads: ThreadPoolExec
 @pytest.mark.parametrize("old", ["old", None])
 @pytest.mark.parametrize("by", ["keys", "tags"])
 def test_caller_after_an_invalidation_gets_no_earlier_load(
-    key: str, threads: ThreadPoolExecutor, by: str, old: str | None
+    key: str, threads: ThreadPoolExecutor, waiters: Waiters, by: str, old: str | None
 ) -> None:
-    load, waiting = SlowLoad(old), Semaphore(0)
-    cache = Watched(URLS[0], waiting)
+    load = SlowLoad(old)
+    cache = cache_at(0)
     early = threads.submit(cache.get_or_load, key, load, tags=[key])
     assert load.started.wait(WAIT_MAX)
     cache_at(1).invalidate(**{by: [key]})
     late = threads.submit(cache.get_or_load, key, lambda: "new")
-    await_waiters(waiting, 1)
+    waiters.expect(1)
     load.may_end.set()
     assert (early.result(), late.result()) == (old, "new")
     assert cache_at(2).get_or_load(key, no_load) == "new"
 
 
-def test_failure_is_shared_in_its_process_and_another_loads(key: str, threads: ThreadPoolExecutor) -> None:
-    load, waiting = SlowLoad(LookupError("down")), Semaphore(0)
-    cache = Watched(URLS[0], waiting)
+def test_failure_is_shared_in_its_process_and_another_loads(
+    key: str, threads: ThreadPoolExecutor, waiters: Waiters
+) -> None:
+    load = SlowLoad(LookupError("down"))
+    cache = cache_at(0)
     local = [threads.submit(cache.get_or_load, key, load, timeout=60) for _ in range(10)]
     assert load.started.wait(WAIT_MAX)
-    remote = threads.submit(Watched(URLS[1], waiting).get_or_load, key, lambda: "next")
-    await_waiters(waiting, 10)
+    remote = threads.submit(cache_at(1).get_or_load, key, lambda: "next")
+    waiters.expect(10)
     load.may_end.set()
     assert [result.exception() for result in local] == [load.result] * 10
     assert (remote.result(), load.calls) == ("next", 1)
@@ -136,28 +81,28 @@ def test_hung_load_is_replaced_after_its_timeout(key: str, threads: ThreadPoolEx
 
 
 def test_unreachable_cluster_shares_a_logged_load(
-    key: str, threads: ThreadPoolExecutor, closed_url: str, caplog: pytest.LogCaptureFixture
+    key: str, threads: ThreadPoolExecutor, waiters: Waiters, closed_url: str, caplog: pytest.LogCaptureFixture
 ) -> None:
-    load, waiting = SlowLoad([1]), Semaphore(0)
-    cache = Watched(closed_url, waiting)
+    load = SlowLoad([1])
+    cache = Cache(redis.Redis.from_url(closed_url))
     results = [threads.submit(cache.get_or_load, key, load, timeout=60) for _ in range(10)]
-    await_waiters(waiting, 9)
+    waiters.expect(9)
     load.may_end.set()
     assert ([result.result() for result in results], load.calls) == ([[1]] * 10, 1)
     assert caplog.text.count("without caching") == 1
 
 
-def test_invalidate_repeats_and_then_raises(closed_url: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(larder_cache, "_INVALIDATE_TIME", 1.0)
-    cache = Watched(closed_url, Semaphore(0))
+def test_invalidate_repeats_and_then_raises(closed_url: str, waiters: Waiters, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("larder_cache._session._INVALIDATE_TIME", 1.0)
+    cache = Cache(redis.Redis.from_url(closed_url))
     with pytest.raises(redis.ConnectionError):
         cache.invalidate(keys=["k"])
-    assert cache.has_polled
+    assert waiters.threads
 
 
 def test_miss_returns_what_a_hit_does(key: str) -> None:
     cache = Cache(redis.Redis.from_url(URLS[0], decode_responses=True, protocol=3))
-    for load in (lambda: {1: ("é", 2.5)}, no_load):
+    for load in (lambda: {"1": ["é", 2.5]}, no_load):
         assert cache.get_or_load(key, load, ttl=70) == {"1": ["é", 2.5]}
     plain = redis.Redis.from_url(URLS[1])
     assert plain.get(key) == '{"1":["é",2.5]}'.encode()
@@ -188,7 +133,7 @@ def test_mistake_raises_and_frees_the_key(
 ) -> None:
     with pytest.raises(error):
         cache_at(0).get_or_load(key, load, **{"timeout": 60, **options})
-    assert redis.Redis.from_url(URLS[1], protocol=2).execute_command("LARDER.FETCH", key, 1)[0] == b"ticket"
+    assert is_free(key)
 
 
 def test_codec_and_a_value_that_is_too_large(key: str, caplog: pytest.LogCaptureFixture) -> None:
@@ -217,7 +162,7 @@ def test_cluster_client_and_many_keys(key: str) -> None:
 
 
 def test_frozen_node_is_tried_twice_at_most(key: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(larder_cache, "_SOCKET_TIMEOUT", 0.1)
+    monkeypatch.setattr("larder_cache._connection._SOCKET_TIMEOUT", 0.1)
     with socket.create_server(("127.0.0.1", 0)) as silent:
         client = redis.Redis("127.0.0.1", silent.getsockname()[1], socket_timeout=None)
         assert Cache(client).get_or_load(key, lambda: 1) == 1
@@ -227,49 +172,86 @@ def test_frozen_node_is_tried_twice_at_most(key: str, monkeypatch: pytest.Monkey
                 silent.accept()[0].close()
 
 
-def test_tasks_share_a_load_and_survive_the_cancellation_of_its_caller(key: str) -> None:
-    async def run() -> None:
-        started, calls = asyncio.Event(), []
-
-        async def load() -> str:
-            calls.append(None)
-            started.set()
-            if len(calls) == 1:
-                await asyncio.Event().wait()
-            return "value"
-
-        async with redis.asyncio.Redis.from_url(URLS[0]) as client:
-            cache = AsyncCache(client, timeout=60)
-            first, *others = [asyncio.create_task(cache.get_or_load(key, load)) for _ in range(20)]
-            await started.wait()
-            first.cancel()
-            assert await asyncio.wait_for(asyncio.gather(*others), WAIT_MAX) == ["value"] * 19
-            assert len(calls) == 2
-            await cache.invalidate(keys=[key])
-            assert await client.get(key) is None
-
-    asyncio.run(run())
+def test_cluster_client_invalidates_a_tag(key: str) -> None:
+    cache = Cache(redis.RedisCluster.from_url(CLUSTER_URL))
+    for value in ("old", "new"):
+        assert cache.get_or_load(key, lambda value=value: value, tags=[key]) == value
+        cache.invalidate(tags=[key])
 
 
-def test_full_connection_pool_causes_no_load(key: str) -> None:
-    keys = [f"{key}:{number}" for number in range(50)]
+@pytest.mark.parametrize(
+    ("value", "tag"),
+    [(None, "unrelated"), ("outdated", "own"), ("x" * (1 << 20), None)],
+    ids=["missing", "changing", "large"],
+)
+def test_waiters_do_not_load_in_turn_if_nothing_can_be_cached(
+    key: str, threads: ThreadPoolExecutor, waiters: Waiters, value: str | None, tag: str | None
+) -> None:
+    first, together, turns = SlowLoad(None), Barrier(8, timeout=WAIT_MAX), iter(range(10))
 
-    async def load() -> int:
-        return 1
+    def load() -> str | None:
+        turn = next(turns)
+        if turn == 0:
+            first()
+        elif turn >= 2:
+            together.wait()
+        if tag:
+            cache_at(0).invalidate(tags=[tag])
+        return value
 
-    async def run() -> None:
-        async with redis.asyncio.Redis.from_url(URLS[0], max_connections=5) as client:
-            cache = AsyncCache(client)
-            for loader in (load, no_load):
-                assert await asyncio.gather(*(cache.get_or_load(name, loader) for name in keys)) == [1] * 50
-
-    asyncio.run(run())
+    results = [threads.submit(cache_at(n % 3, timeout=60).get_or_load, key, load, tags=["own"]) for n in range(10)]
+    waiters.expect(9)
+    first.may_end.set()
+    assert [result.result() for result in results] == [value] * 10
 
 
-def test_refused_token_raises_through_a_cluster_client(key: str) -> None:
-    async def run() -> None:
-        client = redis.asyncio.RedisCluster.from_url(f"redis://:wrong@{CLUSTER_URL.split('@')[1]}")
-        with pytest.raises(redis.exceptions.RedisClusterException):
-            await AsyncCache(client).get_or_load(key, no_load)
+def test_failing_database_gets_one_query_at_a_time(key: str, threads: ThreadPoolExecutor, waiters: Waiters) -> None:
+    failing = SlowLoad(LookupError("down"))
 
-    asyncio.run(run())
+    def load() -> None:
+        assert not is_free(key)
+        failing()
+
+    results = [threads.submit(cache_at(n % 3, timeout=60).get_or_load, key, load) for n in range(6)]
+    waiters.expect(5)
+    failing.may_end.set()
+    assert [result.exception() for result in results] == [failing.result] * 6
+
+
+def test_forked_child_neither_waits_for_its_parents_load_nor_returns_its_ticket(
+    key: str, threads: ThreadPoolExecutor
+) -> None:
+    keys, cache = [key, f"{key}:other"], cache_at(0, timeout=60)
+    loads = [SlowLoad("parent") for _ in keys]
+    results = [threads.submit(cache.get_or_load, name, load) for name, load in zip(keys, loads, strict=True)]
+    assert all(load.started.wait(WAIT_MAX) for load in loads)
+    redis.Redis.from_url(URLS[0]).set(key, '"stored"')
+
+    def in_child() -> None:
+        assert cache.get_or_load(key, no_load) == "stored"
+        cache.close()
+
+    child = multiprocessing.get_context("fork").Process(target=in_child, daemon=True)
+    child.start()
+    child.join(WAIT_MAX / 2)
+    for load in loads:
+        load.may_end.set()
+    assert (child.exitcode, [result.result() for result in results]) == (0, ["parent"] * 2)
+    assert cache.get_or_load(keys[1], no_load) == "parent"
+
+
+def test_close_frees_the_keys_and_the_connections(key: str, threads: ThreadPoolExecutor) -> None:
+    load, client = SlowLoad("late"), redis.Redis.from_url(URLS[0], client_name=key)
+    with Cache(client, timeout=60) as cache:
+        running = threads.submit(cache.get_or_load, key, load)
+        assert load.started.wait(WAIT_MAX)
+        assert connections_named(key) == 1
+    assert is_free(key)
+    load.may_end.set()
+    assert running.result() == "late"
+    await_disconnect(key)
+    assert client.get(key) is None
+    for call in (lambda: cache.get_or_load(key, no_load), lambda: cache.invalidate(keys=[key])):
+        with pytest.raises(RuntimeError, match="closed"):
+            call()
+    cache.close()
