@@ -1,6 +1,10 @@
-import type { Cluster, Redis } from "ioredis";
+/// <reference lib="esnext.disposable" />
 
-export type RedisClient = Redis | Cluster;
+/**
+ * `Redis` or `Cluster` of ioredis, or the result of `createClient`, `createClientPool` or `createCluster` of node-redis.
+ * The type names neither package, because an application installs only one.
+ */
+export type RedisClient = { callBuffer(...words: never): unknown } | { withTypeMapping(mapping: never): unknown };
 
 /** Converts values to bytes and back. */
 export interface Codec {
@@ -8,11 +12,41 @@ export interface Codec {
   decode(data: Buffer): unknown;
 }
 
+/** The default: JSON, for the values that come back equal. Any other value, such as a `Date`, throws. */
+export class JsonCodec implements Codec {
+  encode(value: unknown): string;
+  decode(data: Buffer): unknown;
+}
+
+/** JSON as `JSON.stringify` writes it: a `Date` comes back as a string, and an instance of a class as a plain object. */
+export class PlainJsonCodec implements Codec {
+  encode(value: unknown): string;
+  decode(data: Buffer): unknown;
+}
+
+/** A class whose constructor reads what its `toString` returns, such as Prisma's `Decimal` or MongoDB's `ObjectId`. */
+export type TextClass = new (text: string) => object;
+
+/**
+ * Also carries `Date`, `BigInt`, `Map`, `Set`, `Buffer`, `Uint8Array`, `undefined`, `NaN`, the infinities, and objects
+ * without a prototype. A value that JSON can carry is stored as JSON, so other codecs and languages can read it.
+ */
+export class RichCodec implements Codec {
+  /** Takes further classes to carry, as in `{ Decimal }`. Their names are stored, so all processes need the same. */
+  constructor(classes?: Record<string, TextClass>);
+  encode(value: unknown): string;
+  decode(data: Buffer): unknown;
+}
+
+export interface Logger {
+  warn(message: string): void;
+}
+
 export interface CacheOptions {
-  /** The default is JSON. */
+  /** The default is a `JsonCodec`. */
   codec?: Codec;
   /** Is told of each load that could not be cached. The default is `console`. */
-  logger?: { warn(message: string): void };
+  logger?: Logger;
   /** How many seconds a load may take, at most 60. The default is 10. */
   timeout?: number;
 }
@@ -23,6 +57,8 @@ export interface LoadOptions {
   tags?: Iterable<string>;
   /** Overrides the cache's timeout. */
   timeout?: number;
+  /** Makes the call throw the signal's reason, and lets the next caller load at once. It does not stop `load`. */
+  signal?: AbortSignal;
 }
 
 export interface Invalidation {
@@ -39,10 +75,18 @@ export class Cache {
    *
    * `load` returns `null` or `undefined` if the key does not exist. Its result is cached only if it comes within the
    * timeout, and neither the key nor one of the tags has been invalidated meanwhile. A miss returns the decoded value,
-   * as a hit does, so with JSON a `Date` comes back as a string.
+   * as a hit does.
    */
   getOrLoad<T>(key: string, load: () => T | PromiseLike<T>, options?: LoadOptions): Promise<NonNullable<T> | null>;
 
   /** Removes the keys and the values with one of the tags, and cancels their loads. Call it after the commit. */
   invalidate(invalidation: Invalidation): Promise<void>;
+
+  /**
+   * Lets other processes take over the running loads, and waits for the commands that are under way. The running loads
+   * still return their values, and later calls throw. The Redis client stays open, so close it afterwards.
+   */
+  close(): Promise<void>;
+
+  [Symbol.asyncDispose](): Promise<void>;
 }

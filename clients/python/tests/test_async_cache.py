@@ -68,7 +68,7 @@ def test_tasks_share_a_load_and_survive_the_cancellation_of_its_caller(key: str)
 
 def test_refused_token_raises_through_a_cluster_client(key: str) -> None:
     async def run() -> None:
-        client = redis.asyncio.RedisCluster.from_url(f"redis://:wrong@{CLUSTER_URL.split('@')[1]}")
+        client = redis.asyncio.RedisCluster.from_url(f"redis://:wrong@{CLUSTER_URL.split('@')[1]}", socket_timeout=5)
         with pytest.raises(redis.exceptions.RedisClusterException):
             await AsyncCache(client).get_or_load(key, no_load)
 
@@ -170,11 +170,11 @@ def test_cluster_client_invalidates_with_its_first_command(key: str, by: str) ->
     async def run() -> None:
         client = cluster_client()
         await AsyncCache(client).invalidate(**{by: [key]})
-        await client.aclose()
+        async with client:
+            assert await client.get(key) is None
 
     cache_at(0).get_or_load(key, lambda: "old", tags=[key])
     asyncio.run(run())
-    assert is_free(key)
 
 
 def test_frozen_node_times_out(key: str) -> None:

@@ -154,7 +154,10 @@ def test_refused_token_raises(key: str, password: str) -> None:
 
 
 def test_cluster_client_and_many_keys(key: str) -> None:
-    cache, keys = Cache(redis.RedisCluster.from_url(CLUSTER_URL)), [f"{key}:{number}" for number in range(2500)]
+    cache, keys = (
+        Cache(redis.RedisCluster.from_url(CLUSTER_URL, socket_timeout=5)),
+        [f"{key}:{number}" for number in range(2500)],
+    )
     for value in ("old", "new"):
         for load in (lambda value=value: value, no_load):
             assert {cache.get_or_load(name, load) for name in keys[::100]} == {value}
@@ -173,7 +176,7 @@ def test_frozen_node_is_tried_twice_at_most(key: str, monkeypatch: pytest.Monkey
 
 
 def test_cluster_client_invalidates_a_tag(key: str) -> None:
-    cache = Cache(redis.RedisCluster.from_url(CLUSTER_URL))
+    cache = Cache(redis.RedisCluster.from_url(CLUSTER_URL, socket_timeout=5))
     for value in ("old", "new"):
         assert cache.get_or_load(key, lambda value=value: value, tags=[key]) == value
         cache.invalidate(tags=[key])
