@@ -67,6 +67,7 @@ After changing
   fuzz      a parser: peer|parsers [--seconds N] [--seed S] feeds the peer protocol or the others mutated input
   suites    a client API: openapi runs schemathesis; redis [--binary FILE] runs the tests of Redis clients
             http [--binary FILE]: run the HTTP cache tests against the proxy
+  client-versions  a library in clients/: test it with the oldest and newest of each Redis client that it allows
   features  a feature or a cfg: check the library with each feature alone
   smoke     a benchmark or the test kit: run every benchmark and comparison briefly
   readme    the README: run its commands as written
@@ -119,6 +120,7 @@ fn main() -> ExitCode {
         ["clients"] => {
             Steps::new().step("clients", || clients::libraries::check(&needs::SkipList::from_env())).finish()
         }
+        ["client-versions"] => clients::versions::check(),
         ["features"] => Steps::new().step("features", features::check_each_alone).finish(),
         ["api"] => Steps::new().step("public API", api::check).finish(),
         ["api", "--update"] => Steps::new().step("public API", api::update).finish(),

@@ -10,7 +10,7 @@ use std::{
 use crate::TaskResult;
 
 struct StepResult {
-    name: &'static str,
+    name: String,
     elapsed: Duration,
     failure: Option<String>,
 }
@@ -25,20 +25,20 @@ impl Steps {
         Self { started: now(), results: Vec::new() }
     }
 
-    pub(crate) fn step(mut self, name: &'static str, work: impl FnOnce() -> TaskResult) -> Self {
+    pub(crate) fn step(mut self, name: &str, work: impl FnOnce() -> TaskResult) -> Self {
         println!("\n── {name} ──");
         let started = now();
         let failure = work().err().map(|error| error.to_string());
         if let Some(failure) = &failure {
             println!("{failure}");
         }
-        self.results.push(StepResult { name, elapsed: started.elapsed(), failure });
+        self.results.push(StepResult { name: name.to_owned(), elapsed: started.elapsed(), failure });
         self
     }
 
     /// Adds a step that has passed in an earlier run.
-    pub(crate) fn passed_earlier(mut self, name: &'static str, elapsed: Duration) -> Self {
-        self.results.push(StepResult { name, elapsed, failure: None });
+    pub(crate) fn passed_earlier(mut self, name: &str, elapsed: Duration) -> Self {
+        self.results.push(StepResult { name: name.to_owned(), elapsed, failure: None });
         self
     }
 

@@ -1,6 +1,10 @@
 //! `clients`: lints, type-checks and tests the libraries in `clients/`, which it installs under `target/`.
 
-use std::{fs, path::Path, process::Command};
+use std::{
+    fs,
+    path::{Path, PathBuf},
+    process::Command,
+};
 
 use crate::{
     TaskResult,
@@ -16,35 +20,70 @@ pub(crate) fn check(without: &SkipList) -> TaskResult {
         return Ok(());
     }
     CLIENT_TOOLS.require()?;
-    let (sources, installed) = (workspace::root().join("clients"), workspace::root().join("target/clients"));
-    check_python(&sources.join("python"), &installed.join("python"))?;
-    check_node(&sources.join("node"), &installed.join("node"))?;
+    install_python()?;
+    run(python_tool("ruff").arg("check"))?;
+    run(python_tool("ruff").args(["format", "--check"]))?;
+    run(&mut python_tool("mypy"))?;
+    install_node()?;
+    run(npm().args(["run", "--silent", "lint"]))?;
     run(&mut tests_in("client_libraries::", &[]))
 }
 
-fn check_python(source: &Path, venv: &Path) -> TaskResult {
-    run(Command::new("python3").args(["-m", "venv"]).arg(venv))?;
-    let tool = |name: &str, arguments: &[&str]| {
-        let mut command = Command::new(venv.join("bin").join(name));
-        command.env("RUFF_NO_CACHE", "true").env("MYPY_CACHE_DIR", venv.join("mypy"));
-        run(command.args(arguments).current_dir(source))
-    };
-    tool("pip", &["install", "--quiet", "--disable-pip-version-check", ".[dev]"])?;
-    tool("ruff", &["check"])?;
-    tool("ruff", &["format", "--check"])?;
-    tool("mypy", &[])
+/// Installs the library and the pinned versions of its tools in a virtual environment.
+pub(super) fn install_python() -> TaskResult {
+    run(Command::new("python3").args(["-m", "venv"]).arg(installed("python")))?;
+    run(pip_install().arg(".[dev]"))
 }
 
 /// Works on a copy, because Node.js looks for packages beside a script.
-fn check_node(source: &Path, copy: &Path) -> TaskResult {
-    fs::create_dir_all(copy)?;
-    for file in fs::read_dir(source)? {
-        let file = file?;
-        if file.file_type()?.is_file() {
-            fs::copy(file.path(), copy.join(file.file_name()))?;
-        }
+pub(super) fn install_node() -> TaskResult {
+    let copy = installed("node");
+    fs::create_dir_all(&copy)?;
+    // The copy of a test that has been renamed would still run.
+    for file in files_in(&copy)? {
+        fs::remove_file(file.path())?;
     }
-    let npm = |arguments: &[&str]| run(Command::new("npm").args(arguments).current_dir(copy));
-    npm(&["install", "--ignore-scripts", "--no-package-lock", "--no-audit", "--loglevel=error"])?;
-    npm(&["run", "--silent", "lint"])
+    for file in files_in(&source("node"))? {
+        fs::copy(file.path(), copy.join(file.file_name()))?;
+    }
+    run(&mut npm_install())
+}
+
+pub(super) fn pip_install() -> Command {
+    let mut pip = python_tool("pip");
+    pip.args(["install", "--quiet", "--disable-pip-version-check"]);
+    pip
+}
+
+pub(super) fn npm_install() -> Command {
+    let mut npm = npm();
+    npm.args(["install", "--ignore-scripts", "--no-save", "--no-package-lock", "--no-audit", "--loglevel=error"]);
+    npm
+}
+
+pub(super) fn python_tool(name: &str) -> Command {
+    let venv = installed("python");
+    let mut tool = Command::new(venv.join("bin").join(name));
+    tool.env("RUFF_NO_CACHE", "true").env("MYPY_CACHE_DIR", venv.join("mypy")).current_dir(source("python"));
+    tool
+}
+
+fn npm() -> Command {
+    let mut npm = Command::new("npm");
+    npm.current_dir(installed("node"));
+    npm
+}
+
+pub(super) fn source(language: &str) -> PathBuf {
+    workspace::root().join("clients").join(language)
+}
+
+pub(super) fn installed(language: &str) -> PathBuf {
+    workspace::root().join("target/clients").join(language)
+}
+
+fn files_in(dir: &Path) -> TaskResult<Vec<fs::DirEntry>> {
+    let mut entries = fs::read_dir(dir)?.collect::<Result<Vec<_>, _>>()?;
+    entries.retain(|entry| entry.path().is_file());
+    Ok(entries)
 }

@@ -1,6 +1,7 @@
 //! `suites` and `compare redis`: run third-party programs against the daemon's client ports.
 
 pub(crate) mod libraries;
+pub(crate) mod versions;
 
 use std::{env, ffi::OsString, fs, path::PathBuf, process::Command};
 

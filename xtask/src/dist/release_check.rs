@@ -18,7 +18,7 @@ use crate::{
 };
 
 /// The commands of xtask that a release must pass.
-const CHECKS: [&str; 12] = [
+const CHECKS: [&str; 13] = [
     "test --full",
     "features",
     "package",
@@ -26,6 +26,7 @@ const CHECKS: [&str; 12] = [
     "suites openapi",
     "suites redis",
     "suites http",
+    "client-versions",
     "upgrade",
     "rollouts",
     "torture",
