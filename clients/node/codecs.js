@@ -227,7 +227,7 @@ function jsonText(data) {
 }
 
 /**
- * Throws for the values that `JSON.stringify` would turn into `null` or `{}`, or drop. Only an undefined property may go.
+ * Throws for the values that `JSON.stringify` would turn into `null` or `{}`, or drop. An undefined property may go.
  * @this {unknown}
  * @param {string} name
  * @param {unknown} value

@@ -54,7 +54,7 @@ class Connection {
     if (this.#driver.refusalEvent) {
       const emitter = /** @type {EventEmitter} */ (/** @type {unknown} */ (redis));
       this.#listen(emitter, this.#driver.refusalEvent, (error) => {
-        if (!isRetryable(error)) this.#refusal = error;
+        if (!isRetryable(error)) this.#refusal ??= error;
       });
       this.#listen(emitter, "ready", () => (this.#refusal = undefined));
     }

@@ -1,7 +1,7 @@
 /// <reference lib="esnext.disposable" />
 
 /**
- * `Redis` or `Cluster` of ioredis, or the result of `createClient`, `createClientPool` or `createCluster` of node-redis.
+ * `Redis` or `Cluster` of ioredis, or one from `createClient`, `createClientPool` or `createCluster` of node-redis.
  * The type names neither package, because an application installs only one.
  */
 export type RedisClient = { callBuffer(...words: never): unknown } | { withTypeMapping(mapping: never): unknown };
@@ -18,7 +18,7 @@ export class JsonCodec implements Codec {
   decode(data: Buffer): unknown;
 }
 
-/** JSON as `JSON.stringify` writes it: a `Date` comes back as a string, and an instance of a class as a plain object. */
+/** JSON as `JSON.stringify` writes it: a `Date` comes back as a string, and a class instance as a plain object. */
 export class PlainJsonCodec implements Codec {
   encode(value: unknown): string;
   decode(data: Buffer): unknown;

@@ -7,7 +7,7 @@ const { once } = require("node:events");
 const { after } = require("node:test");
 
 const { Cluster, Redis } = require("ioredis");
-const { createClient, createClientPool, createCluster } = require("redis");
+const { createClient, createCluster } = require("redis");
 
 const URLS = process.env.LARDER_URLS.split(" ");
 const CLUSTER_URL = process.env.LARDER_CLUSTER_URL;
@@ -38,7 +38,9 @@ function nodeRedis(redis) {
  */
 function ioredisCluster(url, options) {
   const { hostname: host, port, password } = new URL(url);
-  return ioredis(new Cluster([{ host, port }], { redisOptions: { password }, ...options }));
+  // By default, a busy machine has only a second to list its slots.
+  const defaults = { redisOptions: { password }, slotsRefreshTimeout: 30_000 };
+  return ioredis(new Cluster([{ host, port }], { ...defaults, ...options }));
 }
 
 /**
@@ -78,7 +80,10 @@ const CLIENTS = [
     name,
     (_, options) => connected(open(CLUSTER_URL, options)),
   ]),
-  ["node-redis pool", (node, options) => connected(nodeRedis(createClientPool({ url: URLS[node], ...options })))],
+  [
+    "node-redis pool",
+    (node, options) => connected(nodeRedis(createClient({ url: URLS[node], ...options }).createPool())),
+  ],
 ];
 
 /** Looks at the cluster from outside. */
