@@ -110,7 +110,7 @@ class Connection {
 function driverFor(redis) {
   const has = (/** @type {string} */ method) => typeof Object(redis)[method] === "function";
   if (has("callBuffer")) return ioredisDriver(/** @type {Redis | Cluster} */ (redis));
-  if (has("withTypeMapping") && !has("getMasterNode")) {
+  if (has("withTypeMapping") && !has("getMasterNode") && !("totalClients" in redis)) {
     return nodeRedisDriver(/** @type {RedisClientType | RedisClusterType} */ (redis));
   }
   throw new TypeError(
@@ -139,7 +139,7 @@ function ioredisDriver(redis) {
  * @returns {Driver}
  */
 function nodeRedisDriver(redis) {
-  // A pool, and a cluster client of version 5, don't tell whether they are connected.
+  // A cluster client of version 5 does not tell whether it is connected.
   const isReady = () => redis.isReady ?? redis.isOpen;
   return {
     keyPrefix: String(Object(redis)._keyPrefix ?? ""),

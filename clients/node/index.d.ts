@@ -1,7 +1,7 @@
 /// <reference lib="esnext.disposable" />
 
 /**
- * `Redis` or `Cluster` of ioredis, or one from `createClient`, `createClientPool` or `createCluster` of node-redis.
+ * `Redis` or `Cluster` of ioredis, or one from `createClient` or `createCluster` of node-redis.
  * The type names neither package, because an application installs only one.
  */
 export type RedisClient = { callBuffer(...words: never): unknown } | { withTypeMapping(mapping: never): unknown };

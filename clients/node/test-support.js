@@ -16,9 +16,6 @@ const CLUSTER_URL = process.env.LARDER_CLUSTER_URL;
 const disconnects = [];
 after(() => disconnects.forEach((disconnect) => disconnect()));
 
-/** A pool that shrinks leaves connections open in node-redis 5.0, and the tests would never end. */
-const POOL = { minimum: 2, maximum: 2 };
-
 /** The tests see each failure in the results of their calls. */
 const ignore = () => {};
 
@@ -83,10 +80,6 @@ const CLIENTS = [
     name,
     (_, options) => connected(open(CLUSTER_URL, options)),
   ]),
-  [
-    "node-redis pool",
-    (node, options) => connected(nodeRedis(createClient({ url: URLS[node], ...options }).createPool(POOL))),
-  ],
 ];
 
 /** Looks at the cluster from outside. */
