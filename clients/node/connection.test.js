@@ -40,7 +40,8 @@ describe("without a connection", { concurrency: true }, () => {
       const redis = open(`redis://:wrong@${CLUSTER_URL.split("@")[1]}`);
       const cache = new Cache(redis);
       await redis.connected;
-      await assert.rejects(cache.getOrLoad("k", noLoad), /WRONGPASS/);
+      // ioredis 5.3 sometimes reports the reply to the command that follows AUTH.
+      await assert.rejects(cache.getOrLoad("k", noLoad), /WRONGPASS|NOAUTH/);
     });
   }
 });
