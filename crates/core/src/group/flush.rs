@@ -82,10 +82,13 @@ impl FlushPath {
     fn read_back(&self, key: Key, version: Version) -> impl Future<Output = ()> + use<> {
         let (reads, origin, group) = (self.reads.clone(), self.origin.clone(), self.cache.name().clone());
         async move {
-            if let Err(error) = reads.get_again(key.as_bytes(), Instant::now() + origin.hard_timeout()).await {
-                tracing::debug!(%group, %error, "a flushed put is not read back, so it is not cached");
+            match reads.get_again(key.as_bytes(), Instant::now() + origin.hard_timeout()).await {
+                Ok(_) => origin.forget_flushed_put(&key, version),
+                Err(error) => {
+                    tracing::debug!(%group, %error, "a flushed put is not read back, so its next get loads it");
+                    origin.postpone_flushed_put(&key, version);
+                }
             }
-            origin.forget_flushed_put(&key, version);
         }
     }
 

@@ -33,12 +33,15 @@ use crate::{
     trace::{SpanHandle, within},
 };
 
+/// How many flushed puts may wait for a load that succeeds. They take a few MiB.
+const OVERDUE_PUTS_MAX: usize = 16_384;
+
 pub(super) struct OriginCalls {
     cluster: Arc<Cluster>,
     cache: Arc<LocalCache>,
     origin: Option<Origin>,
     has_feed: AtomicBool,
-    /// The write-behind puts that are about to be read back. Each stays for at most one load after it is settled.
+    /// The write-behind puts that have been flushed, but not read back yet.
     flushed_puts: Mutex<HashMap<Key, FlushedPut>>,
 }
 
@@ -47,6 +50,14 @@ struct FlushedPut {
     metadata: Value,
     version: Version,
     flushed_at: Moment,
+    /// Set once its own read has failed. The key's next load then takes it.
+    is_overdue: bool,
+}
+
+impl FlushedPut {
+    fn ttl_left(&self, now: Moment) -> Option<Duration> {
+        self.metadata.expiry().map(|left| left.saturating_sub(now.since(self.flushed_at)))
+    }
 }
 
 impl OriginCalls {
@@ -123,12 +134,19 @@ impl OriginCalls {
     /// Returns what is known of the spelling of `key`.
     #[inline]
     pub(super) fn spelling(&self, key: &Key) -> KeySpelling {
-        self.get().map_or(KeySpelling::Canonical, |origin| origin.loader().key_spelling(key))
+        let Some(loader) = self.get().map(Origin::loader) else { return KeySpelling::Canonical };
+        match loader.key_spelling(key) {
+            // The origin will never know the rule for this key, and the group caches such keys as they are spelled.
+            KeySpelling::Unknown(_) if loader.has_unknown_spellings(key) && !self.may_miss_changes(key) => {
+                KeySpelling::Canonical
+            }
+            spelling => spelling,
+        }
     }
 
     #[inline]
     pub(super) fn may_be_alias(&self, key: &Key) -> bool {
-        self.get().is_some_and(|origin| !matches!(origin.loader().key_spelling(key), KeySpelling::Canonical))
+        self.origin.is_some() && !matches!(self.spelling(key), KeySpelling::Canonical)
     }
 
     /// Returns the spelling of `key`, and lets the origin confirm it unless the key is canonical.
@@ -161,11 +179,24 @@ impl OriginCalls {
 
     /// Gives the loads of `key` the metadata of a put that has just been flushed.
     pub(super) fn remember_flushed_put(&self, key: Key, version: Version, metadata: Value) {
-        self.flushed_puts.lock().insert(key, FlushedPut { metadata, version, flushed_at: self.cache.now() });
+        self.flushed_puts
+            .lock()
+            .insert(key, FlushedPut { metadata, version, flushed_at: self.cache.now(), is_overdue: false });
     }
 
     pub(super) fn has_flushed_put(&self, key: &Key) -> bool {
         self.flushed_puts.lock().contains_key(key)
+    }
+
+    /// Keeps a put that could not be read back for the key's next load, if there is room.
+    pub(super) fn postpone_flushed_put(&self, key: &Key, version: Version) {
+        let mut puts = self.flushed_puts.lock();
+        let has_room = puts.len() <= OVERDUE_PUTS_MAX;
+        match puts.get_mut(key).filter(|put| put.version <= version) {
+            Some(put) if has_room => put.is_overdue = true,
+            Some(_) => drop(puts.remove(key)),
+            None => {}
+        }
     }
 
     /// Forgets the flushed put of `key`, unless it is newer than `version`.
@@ -243,11 +274,14 @@ impl OriginCalls {
         if self.may_miss_changes(key) {
             return OriginValue { ttl: Some(Duration::ZERO), ..loaded };
         }
-        if self.cache.writes_behind()
-            && let Some(FlushedPut { metadata: put, flushed_at, .. }) = self.flushed_puts.lock().get(key)
-        {
-            let put_ttl = put.expiry().map(|left| left.saturating_sub(self.cache.now().since(*flushed_at)));
-            return add_put_metadata(loaded, put, put_ttl);
+        if !self.cache.writes_behind() {
+            return loaded;
+        }
+        let mut puts = self.flushed_puts.lock();
+        let Some(put) = puts.get(key) else { return loaded };
+        let loaded = add_put_metadata(loaded, &put.metadata, put.ttl_left(self.cache.now()));
+        if put.is_overdue {
+            puts.remove(key);
         }
         loaded
     }

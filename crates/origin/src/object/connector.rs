@@ -6,7 +6,7 @@
 use std::{path::Path, time::Duration};
 
 use async_trait::async_trait;
-use http::{StatusCode, header::LOCATION};
+use http::{HeaderValue, StatusCode, header::LOCATION};
 use http_body_util::{BodyExt, Limited};
 use larder_net::freshness::is_failure;
 use object_store::{
@@ -58,6 +58,8 @@ pub(super) struct StatusError {
     pub(super) status: StatusCode,
     /// Whether the store rejected the request permanently.
     pub(super) is_permanent: bool,
+    /// Whether it answers `PROPFIND` with the description of a folder.
+    pub(super) is_folder: bool,
     /// The delay in its `Retry-After`.
     pub(super) pause: Option<Duration>,
     /// The bucket's region, if the request was signed for a different one.
@@ -99,7 +101,12 @@ impl HttpService for ObjectConnector {
     async fn call(&self, mut request: HttpRequest) -> Result<HttpResponse, HttpError> {
         restore_empty_segments(&mut request, &self.signer).await?;
         let transient = if request.method().is_safe() { HttpErrorKind::Interrupted } else { HttpErrorKind::Unknown };
+        // Larder lists only to learn whether a name is a folder. `object_store` can't tell that, and rejects many valid
+        // answers, so the answer returns as an error.
         let is_listing = request.method() == "PROPFIND";
+        if is_listing {
+            request.headers_mut().insert("depth", HeaderValue::from_static("0"));
+        }
         let response = self.client.request(request).await.map_err(|error| {
             let kind = if error.is_connect() { HttpErrorKind::Connect } else { transient };
             HttpError::new(kind, error)
@@ -108,8 +115,7 @@ impl HttpService for ObjectConnector {
         // For a request to the wrong region, S3 returns a redirect without a `Location`.
         let is_region_redirect =
             status.is_redirection() && status != StatusCode::NOT_MODIFIED && !response.headers().contains_key(LOCATION);
-        let is_no_list = is_listing && status != StatusCode::MULTI_STATUS;
-        if !status.is_client_error() && !status.is_server_error() && !is_region_redirect && !is_no_list {
+        if !status.is_client_error() && !status.is_server_error() && !is_region_redirect && !is_listing {
             let broken = move |error| HttpError::new(transient, error);
             return Ok(response.map(|body| HttpResponseBody::new(body.map_err(broken))));
         }
@@ -141,8 +147,15 @@ impl HttpService for ObjectConnector {
         let region = reported.or_else(|| text.split_once("<Region>")?.1.split_once('<').map(|(region, _)| region));
         let region = region.filter(|region| is_wrong_region && is_region(region)).map(Into::into);
         let kind = if is_failure(status) && pause.is_none() { transient } else { HttpErrorKind::Unknown };
-        Err(HttpError::new(kind, StatusError { status, is_permanent, pause, region }))
+        let is_folder = status == StatusCode::MULTI_STATUS && has_element(&text, "collection");
+        Err(HttpError::new(kind, StatusError { status, is_permanent, is_folder, pause, region }))
     }
+}
+
+/// Returns whether an XML document has an element of this name, with any prefix.
+fn has_element(xml: &str, name: &str) -> bool {
+    let mut names = xml.split('<').skip(1).filter_map(|tag| tag.split([' ', '\t', '\r', '\n', '/', '>']).next());
+    names.any(|qualified| qualified.rsplit(':').next() == Some(name))
 }
 
 /// Returns true if `text` looks like a region name and is safe to display.

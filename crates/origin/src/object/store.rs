@@ -73,13 +73,21 @@ impl ObjectOrigin {
         spawn_blocking(move || replace_file(&path, &value, version)).await.map_err(UpdateError::unknown)?
     }
 
-    /// Returns `false` if a WebDAV server has no value to delete under `name`. A folder with members is not a value.
+    /// Returns `false` if a WebDAV server has no value to delete under `name`. A folder is not a value.
     async fn may_be_file(&self, name: &Path) -> Result<bool, UpdateError> {
-        let error = match self.store.list_with_delimiter(Some(name)).await {
-            Ok(members) => return Ok(members.objects.is_empty() && members.common_prefixes.is_empty()),
-            Err(error) if refuses_listing(&error) => return Ok(true),
-            Err(error) => error,
-        };
+        let Err(error) = self.store.list_with_delimiter(Some(name)).await else { return Ok(true) };
+        match find_source::<StatusError>(&error) {
+            Some(StatusError { is_folder: true, .. }) => return Ok(false),
+            // Plain HTTP servers lack the method.
+            Some(&StatusError { status, pause: None, .. })
+                if status == StatusCode::NOT_IMPLEMENTED || !is_failure(status) =>
+            {
+                return Ok(true);
+            }
+            // `object_store` has a variant for each of the other refusals.
+            None if !matches!(error, Error::Generic { .. }) => return Ok(true),
+            _ => {}
+        }
         // Some servers fail like this for a name that no file can have, such as one that is too long.
         let may_be_invalid_name = matches!(
             find_source::<StatusError>(&error),
@@ -149,17 +157,6 @@ impl ObjectOrigin {
                 deleted => deleted,
             },
         }
-    }
-}
-
-/// Returns whether a server has answered `PROPFIND` with something other than a list or a temporary failure. Plain HTTP
-/// servers lack that method.
-fn refuses_listing(error: &Error) -> bool {
-    match find_source::<StatusError>(error) {
-        Some(StatusError { pause: Some(_), .. }) => false,
-        Some(StatusError { status, .. }) => *status == StatusCode::NOT_IMPLEMENTED || !is_failure(*status),
-        // A list that can't be read may still be that of a folder.
-        None => !matches!(error, Error::Generic { .. }),
     }
 }
 

@@ -40,6 +40,9 @@ pub(crate) fn find_batch_flaw(select: &str, select_many: &str, first_column: &st
     if mixes_keys(&many, is_key) {
         return Some("an aggregate, a window or OFFSET covers the rows of several keys");
     }
+    if !picks_as_select_does(&select, &many) {
+        return Some("it picks one of a key's rows in another order than select does");
+    }
     conditions(&select).into_iter().find_map(|condition| match other_operand(condition, |operand| operand == ["$1"]) {
         Some(column) if compared.iter().any(|other| is_same(column, other)) => None,
         Some(_) => Some("it compares the keys with another column than select does"),
@@ -92,6 +95,19 @@ fn mixes_keys(words: Words<'_>, is_key: impl Fn(Words<'_>) -> bool) -> bool {
         _ => !calls_aggregate(&own),
     };
     !is_grouped_by_key || own.contains(&"over") || own.contains(&"offset")
+}
+
+/// Returns false if the batch leaves out rows of a key, and its order does not end like that of `select`.
+fn picks_as_select_does(select: Words<'_>, many: Words<'_>) -> bool {
+    let leaves_out_rows =
+        outer_places(many).any(|at| matches!(many[at..], ["limit" | "fetch", ..] | ["distinct", "on", ..]));
+    let (wanted, order) = (order_of(select), order_of(many));
+    !leaves_out_rows || order.len().checked_sub(wanted.len()).is_some_and(|start| is_same(&order[start..], wanted))
+}
+
+fn order_of(words: Words<'_>) -> Words<'_> {
+    let (_, clause) = split_before(words, &["order"]);
+    split_before(clause.get(2..).unwrap_or_default(), &["limit", "offset", "fetch", "for"]).0
 }
 
 fn without_subqueries<'sql>(mut words: Words<'sql>) -> Vec<&'sql str> {
@@ -205,6 +221,7 @@ mod tests {
     use super::*;
 
     const BY_ID: &str = "SELECT v FROM t WHERE id = $1";
+    const LATEST: &str = "SELECT v FROM t WHERE id = $1 ORDER BY at DESC LIMIT 1";
     const JOINED: &str = "SELECT p.* FROM p JOIN u ON u.p = p.id WHERE u.id = $1 AND (a OR b)";
 
     #[test]
@@ -224,6 +241,7 @@ mod tests {
             (BY_ID, "SELECT id, v FROM unnest($1::int[]) AS asked (id) JOIN t USING (id)"),
             (BY_ID, "SELECT id, json_agg(v) FROM t WHERE id = ANY($1) GROUP BY a, 1"),
             (BY_ID, "SELECT id, (SELECT count(*) FROM o WHERE o.t = t.id) FROM t WHERE id = ANY($1)"),
+            (LATEST, "SELECT DISTINCT ON (id) id, v FROM t WHERE id = ANY($1) ORDER BY id, at DESC"),
             ("SELECT f($1)", "SELECT k, f(k) FROM unnest($1::int[]) k"),
         ] {
             assert_eq!(find_batch_flaw(select, many, "id"), None, "{many}");
@@ -246,6 +264,8 @@ mod tests {
             (BY_ID, "SELECT id, v FROM t WHERE id = ANY($1) OFFSET 1", "several keys"),
             (BY_ID, "SELECT DISTINCT ON (shop) id, v FROM t WHERE id = ANY($1)", "first column"),
             (BY_ID, "SELECT id, (SELECT sum(v) FROM o WHERE t = ANY($1)) FROM t WHERE id = ANY($1)", "twice"),
+            (LATEST, "SELECT DISTINCT ON (id) id, v FROM t WHERE id = ANY($1) ORDER BY id", "order"),
+            (LATEST, "SELECT id, v FROM t WHERE id = ANY($1) LIMIT 1", "order"),
             (BY_ID, "SELECT a.value, v FROM json_each($1) a JOIN t ON id = a.key", "another column"),
             (BY_ID, "SELECT a, v FROM unnest($1) a JOIN t ON lower(id) = lower(a)", "another column"),
             (JOINED, "SELECT * FROM p JOIN u ON u.p = p.id WHERE u.id = ANY($1) AND (a OR b)", "first column"),

@@ -156,19 +156,32 @@ async fn cloud_origin_sends_no_key_of_only_slashes() {
 }
 
 #[tokio::test]
-async fn webdav_delete_is_sent_unless_the_check_for_a_folder_fails_for_now() {
-    for (status, is_sent) in [
-        ("405 Not Allowed", true),
-        ("501 Unknown", true),
-        ("200 Not WebDAV", true),
-        ("207 Unreadable", false),
-        ("503 Busy\r\nRetry-After: 1", false),
+async fn webdav_delete_is_sent_unless_the_key_is_a_folder_or_the_check_fails_for_now() {
+    // A proxy may have rewritten the path, and a server need not send all properties.
+    let described = |kind: &str| {
+        format!(
+            "<d:multistatus xmlns:d='DAV:'><d:response><d:href>/a/longer/collection/a</d:href><d:propstat><d:prop>\
+             <d:resourcetype>{kind}</d:resourcetype></d:prop></d:propstat></d:response></d:multistatus>"
+        )
+    };
+    for (status, body, is_sent, is_done) in [
+        ("405 Not Allowed", String::new(), true, true),
+        ("501 Unknown", String::new(), true, true),
+        ("200 Not WebDAV", "<collection/>".to_owned(), true, true),
+        ("207 Multi-Status", described(""), true, true),
+        ("207 Multi-Status", described("<d:collection/>"), false, true),
+        ("207 Multi-Status", described("<collection xmlns='DAV:'></collection>"), false, true),
+        ("503 Busy\r\nRetry-After: 1", String::new(), false, false),
     ] {
-        let answer = move |method: &str| if method == "PROPFIND" { status } else { "204 No Content" };
-        let server = Server::start(move |received| MockResponse::new(answer(received.method()), "")).await;
+        let case = format!("{status} {body}");
+        let server = Server::start(move |received| match received.method() {
+            "PROPFIND" => MockResponse::new(status, &body),
+            _ => MockResponse::new("204 No Content", ""),
+        })
+        .await;
         let origin = ObjectOrigin::open(ObjectConfig::new(format!("http://{}/public", server.addr()))).unwrap();
         let result = origin.update(delete(&key("a"), 1)).await;
-        assert!(if is_sent { result.is_ok() } else { matches!(result, Err(UpdateError::Unreached(_))) }, "{result:?}");
-        assert_eq!(server.requests().iter().any(|request| request.method() == "DELETE"), is_sent, "{status}");
+        assert!(if is_done { result.is_ok() } else { matches!(result, Err(UpdateError::Unreached(_))) }, "{result:?}");
+        assert_eq!(server.requests().iter().any(|request| request.method() == "DELETE"), is_sent, "{case}");
     }
 }

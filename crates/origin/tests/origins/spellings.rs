@@ -434,7 +434,7 @@ async fn key_with_unknown_spellings_is_cached_without_a_feed_or_with_one_spellin
         let feeds = nodes.iter().filter(|_| listens).map(|node| node.group.clone().follow_feed(Arc::new(SilentFeed)));
         let mut feeds = Vec::from_iter(feeds.map(Box::pin));
         assert!(feeds.iter_mut().all(|feed| feed.now_or_never().is_none()));
-        for (name, is_cached) in [("émile", is_cached), ("東京", true)] {
+        for (name, is_cached) in [("émile", is_cached), ("İzmir", is_cached), ("東京", true)] {
             nodes[0].get(name).await;
             assert_eq!(nodes[0].group.get(name, TIMEOUT).await.unwrap().is_cluster_hit(), is_cached, "{name}");
         }

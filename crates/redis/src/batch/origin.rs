@@ -7,7 +7,7 @@
 use std::time::Duration;
 
 use larder_core::{
-    ErrorKind, Group,
+    ErrorKind, Group, Outcome,
     internal::{Draft, RedisDel},
     peer::Condition,
 };
@@ -61,15 +61,17 @@ impl StepRunner<'_> {
         for attempt in 1..=REMOVAL_ATTEMPTS_MAX {
             let answer = match group.get(&step.key, timeout).await {
                 Ok(answer) => answer,
-                Err(error) if returns_value => return Err(error.into()),
-                // The origin may still delete a value that is too large or may not be read, and otherwise says why not.
-                Err(_) => {
-                    return Ok(group.delete(&step.key, Condition::Always, timeout).await.map(|_| Reply::Integer(1))?);
+                // The origin may still delete a value that is too large or may not be read.
+                Err(error) if !returns_value && error.is_about_one_key() => {
+                    group.delete(&step.key, Condition::Always, timeout).await?;
+                    return Ok(Reply::Integer(1));
                 }
+                Err(error) => return Err(error.into()),
             };
             let exists = answer.value.is_some();
             // A cached "not found" may be outdated, and a value that is not cached has no lasting version.
-            let can_claim = exists && answer.ttl_left != Some(Duration::ZERO) && attempt < REMOVAL_ATTEMPTS_MAX;
+            let is_cached = answer.ttl_left != Some(Duration::ZERO) || matches!(answer.outcome, Outcome::Stale { .. });
+            let can_claim = exists && is_cached && attempt < REMOVAL_ATTEMPTS_MAX;
             let reply = self.apply(step, &mut Draft::new(answer.value, None))?;
             if returns_value && !exists {
                 return Ok(reply);

@@ -90,6 +90,13 @@ async fn del_deletes_a_value_that_cannot_be_loaded() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn del_fails_if_it_cannot_tell_whether_the_key_exists() {
+    let cluster = cluster_with(RedisDel::Delete).await;
+    cluster.table.pause_loads();
+    cluster.connect(0).assert_fails("DEL users:1", "ERR").await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn only_one_of_concurrent_removals_gets_the_key() {
     let cluster = cluster_with(RedisDel::Delete).await;
     for (command, expected) in [("GETDEL users:1", ["nil", "nil", "token"]), ("DEL users:1", ["0", "0", "1"])] {
