@@ -17,7 +17,7 @@ const { within } = require("./waits");
 /**
  * @typedef {object} Driver
  * @property {string} keyPrefix Both libraries add their prefix only to commands that they know.
- * @property {string | symbol} [refusalEvent] Reports a wrong token, if the client keeps its commands queued instead.
+ * @property {string | symbol} refusalEvent Reports a wrong token, while commands wait for the next connection.
  * @property {() => boolean} isReady
  * @property {(command: string, words: Word[], limitMs: number) => Promise<unknown>} send
  */
@@ -51,13 +51,9 @@ class Connection {
   constructor(redis, logger) {
     this.#driver = driverFor(redis);
     this.#logger = logger;
-    if (this.#driver.refusalEvent) {
-      const emitter = /** @type {EventEmitter} */ (/** @type {unknown} */ (redis));
-      this.#listen(emitter, this.#driver.refusalEvent, (error) => {
-        if (!isRetryable(error)) this.#refusal ??= error;
-      });
-      this.#listen(emitter, "ready", () => (this.#refusal = undefined));
-    }
+    const emitter = /** @type {EventEmitter} */ (/** @type {unknown} */ (redis));
+    this.#listen(emitter, this.#driver.refusalEvent, (error) => this.#noteRefusal(error));
+    this.#listen(emitter, "ready", () => (this.#refusal = undefined));
   }
 
   get keyPrefix() {
@@ -73,8 +69,11 @@ class Connection {
    */
   async send(limitMs, command, words, onLateReply) {
     // Without a connection, the client would queue the command for ten seconds or more.
-    const waitMs = this.#driver.isReady() ? limitMs : Math.min(limitMs, CONNECT_TIME_MS);
+    const isReady = this.#driver.isReady();
+    const waitMs = isReady ? limitMs : Math.min(limitMs, CONNECT_TIME_MS);
     const sent = this.#driver.send(command, words, waitMs);
+    // ioredis emits no error unless the application listens for it, but it rejects the queued commands.
+    if (!isReady) sent.catch((error) => this.#driver.isReady() || this.#noteRefusal(error));
     try {
       const reply = await within(waitMs, sent);
       if (reply !== undefined) return reply;
@@ -90,6 +89,11 @@ class Connection {
   /** The client belongs to the application, and stays open. */
   close() {
     this.#listeners.dispose();
+  }
+
+  /** @param {unknown} error */
+  #noteRefusal(error) {
+    if (!isRetryable(error)) this.#refusal ??= error;
   }
 
   /**
@@ -128,7 +132,7 @@ function ioredisDriver(redis) {
   redis.options.autoPipeliningIgnoredCommands = [...ignored];
   return {
     keyPrefix: redis.options.keyPrefix ?? "",
-    refusalEvent: redis.isCluster ? "node error" : undefined,
+    refusalEvent: redis.isCluster ? "node error" : errorMonitor,
     isReady: () => redis.status === "ready",
     send: (command, words) => redis.callBuffer(command, words),
   };
