@@ -41,6 +41,9 @@ const LOCAL_WAIT = 4;
 /** Appended to a key, this names the ticket for its second try. The Python client uses the same name. */
 const RETRY_SUFFIX = ":larder-retry";
 
+/** How long the retry ticket outlasts a load: ten of a waiter's longest pauses. A later miss must not find it. */
+const RETRY_LINGER_MS = 1_000;
+
 class Cache {
   #connection;
   #tickets;
@@ -164,7 +167,7 @@ class Cache {
    * They see only "wait", so they count the tries with the ticket of a second key, which is never filled:
    *
    * 1. A waiter that receives the key's ticket takes the retry ticket too, and loads.
-   * 2. If its result may not reach the other waiters, it leaves the retry ticket open.
+   * 2. If Larder refuses its result, it leaves a retry ticket open for a second.
    * 3. Each further waiter finds the retry ticket taken, so it passes the key's ticket on before it loads.
    *
    * A load that fails gives both tickets back, so a failing database still gets one query at a time.
@@ -185,10 +188,11 @@ class Cache {
         return await this.#loadUncached(request, "two loads in a row could not be cached", issuedAt);
       }
       const data = await this.#load(request);
+      // After the fill, the next waiter could take the retry ticket while it is being replaced.
+      if (isTicket(retry)) retry = await this.#tickets.replace(retry, RETRY_LINGER_MS, request.options.signal);
       const sentAt = performance.now();
       const isStored = await this.#tickets.fill(ticket, data, words);
-      // Even a stored "not found" may be gone before the waiters ask again.
-      if (isTicket(retry) && !(isStored && data)) this.#tickets.forget(retry);
+      if (isTicket(retry) && !isStored) this.#tickets.forget(retry);
       return { data, validAt: isStored ? sentAt : issuedAt };
     } finally {
       await this.#tickets.abandon(retry);

@@ -9,6 +9,7 @@ const v8 = require("node:v8");
 
 const { Cache } = require("./index");
 const { CLIENTS, isFree, noLoad, observer, slowLoad } = require("./test-support");
+const { Tickets } = require("./tickets");
 
 for (const [name, connect] of CLIENTS) describe(name, { timeout: 120_000 }, () => defineTests(connect));
 
@@ -82,7 +83,7 @@ function defineTests(connect) {
   test("a mistake throws, and frees the key", async () => {
     const cache = await cacheAt(0, { timeout: 60 });
     const values = [NaN, 1n, new Map(), { set: new Set() }, [undefined], () => {}];
-    const options = [{ tags: "team" }, { tags: [""] }, { ttl: 0 }, { timeout: 61 }];
+    const options = [{ tags: "team" }, { tags: [""] }, { tags: [Object.create(null)] }, { ttl: 0 }, { timeout: 61 }];
     for (const [value, option] of [...values.map((value) => [value, {}]), ...options.map((option) => [1, option])]) {
       const key = randomUUID();
       await assert.rejects(cache.getOrLoad(key, () => value, option));
@@ -158,7 +159,48 @@ function defineTests(connect) {
     await Promise.all([...ends, assert.rejects(cache.invalidate({ keys: [stale] }), /closed/), cache.close()]);
   });
 
-  test("waiters don't load a missing key in turn while unrelated tags change", async () => {
+  /**
+   * Runs `load` in a caller that has waited for another process, whose load has failed.
+   * @param {string} key
+   * @param {(cache: Cache) => unknown} load
+   */
+  async function loadAsWaiter(key, load) {
+    const [first, cache] = [slowLoad(), await cacheAt(1, { timeout: 60 })];
+    const failed = assert.rejects((await cacheAt(0, { timeout: 60 })).getOrLoad(key, first), /down/);
+    await first.started;
+    const result = cache.getOrLoad(key, () => load(cache));
+    await cache.getOrLoad(key + ":later", () => 1);
+    first.reject(new Error("down"));
+    await failed;
+    return result;
+  }
+
+  test("a stored result leaves no retry ticket", async () => {
+    for (const value of [null, "found"]) {
+      const key = randomUUID();
+      assert.equal(await loadAsWaiter(key, () => value), value);
+      assert.ok(await isFree(`${key}:larder-retry`));
+    }
+  });
+
+  test("the retry ticket of a refused result does not last for the timeout", { timeout: 30_000 }, async (t) => {
+    const key = randomUUID();
+    assert.equal(await loadAsWaiter(key, (cache) => cache.invalidate({ keys: [key] })), null);
+    while (!(await isFree(`${key}:larder-retry`))) t.signal.throwIfAborted();
+  });
+
+  test("a waiter returns its value if the cache is closed during its load", async () => {
+    const key = randomUUID();
+    assert.equal(await loadAsWaiter(key, (cache) => cache.close().then(() => "late")), "late");
+    assert.ok(await isFree(`${key}:larder-retry`));
+  });
+
+  test("waiters don't load a missing key in turn while unrelated tags change", async (t) => {
+    // On a busy machine, the waiters may need more than a second.
+    const { replace } = Tickets.prototype;
+    t.mock.method(Tickets.prototype, "replace", function (ticket, _, signal) {
+      return replace.call(this, ticket, 60_000, signal);
+    });
     const [key, first, together] = [randomUUID(), slowLoad(), Promise.withResolvers()];
     const options = { timeout: 60, logger: { warn() {} } };
     const caches = await Promise.all(Array.from({ length: 6 }, (_, caller) => cacheAt(caller % 3, options)));

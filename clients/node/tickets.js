@@ -54,7 +54,7 @@ class Tickets {
    * @param {AbortSignal | undefined} signal
    */
   fetch(key, timeoutMs, signal) {
-    return this.track(this.#fetch(key, timeoutMs, signal));
+    return this.track(this.#fetch(key, timeoutMs, signal, timeoutMs));
   }
 
   /**
@@ -68,6 +68,23 @@ class Tickets {
     return this.track(
       data ? this.#settle("LARDER.FILL", ticket, data, ...options) : this.#settle("LARDER.NOTFOUND", ticket),
     );
+  }
+
+  /**
+   * Gives `ticket` back and asks for one that lasts `timeMs`. Returns `null` if it can't ask.
+   * @param {Ticket} ticket
+   * @param {number} timeMs
+   * @param {AbortSignal | undefined} signal
+   */
+  async replace(ticket, timeMs, signal) {
+    await this.abandon(ticket);
+    if (this.#isClosed || signal?.aborted) return null;
+    try {
+      return await this.track(this.#fetch(ticket.key, timeMs, signal, this.#timeoutMs));
+    } catch (error) {
+      if (!isRetryable(error)) throw error;
+      return null;
+    }
   }
 
   /**
@@ -112,10 +129,11 @@ class Tickets {
    * @param {string} key
    * @param {number} timeoutMs
    * @param {AbortSignal | undefined} signal
+   * @param {number} limitMs How long the reply may take.
    * @returns {Promise<Reply>}
    */
-  async #fetch(key, timeoutMs, signal) {
-    const reply = parse(key, await this.#send(timeoutMs, "LARDER.FETCH", key, [String(timeoutMs)]));
+  async #fetch(key, timeoutMs, signal, limitMs) {
+    const reply = parse(key, await this.#send(limitMs, "LARDER.FETCH", key, [String(timeoutMs)]));
     if (!isTicket(reply)) return reply;
     if (this.#isClosed || signal?.aborted) {
       await this.#giveBack(reply);

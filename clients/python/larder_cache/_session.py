@@ -29,6 +29,9 @@ _LOCAL_WAIT = 4
 # Appended to a key, this names the ticket for its second try. The Node.js client uses the same name.
 _RETRY_SUFFIX = ":larder-retry"
 
+# How long the retry ticket outlasts a load: ten of the waiters' longest pauses. A later miss must not find it open.
+_RETRY_LINGER = 1.0
+
 
 @dataclass(slots=True)
 class Request:
@@ -140,7 +143,7 @@ class Session:
         They see only "wait", so they count the tries with the ticket of a second key, which is never filled:
 
         1. A waiter that receives the key's ticket takes the retry ticket too, and loads.
-        2. If its result may not reach the other waiters, it leaves the retry ticket open.
+        2. If Larder refuses its result, it leaves a retry ticket open for a second.
         3. Each further waiter finds the retry ticket taken, so it passes the key's ticket on before it loads.
 
         A load that fails gives both tickets back, so a failing database still gets one query at a time.
@@ -178,15 +181,16 @@ class Session:
             await self._tickets.abandon(reply)
 
     async def _fill(self, ticket: Ticket, retry: Reply, loaded: _Loaded, options: list[Word]) -> _Loaded:
-        sent_at = time.monotonic()
         try:
-            is_stored = await self._tickets.fill(ticket, loaded.data, options)
-            # Even a stored "not found" may be gone before the waiters ask again.
-            if is_stored and loaded.data is not None:
-                await self._tickets.abandon(retry)
-        finally:
             if isinstance(retry, Ticket):
+                # After the fill, the next waiter could take the retry ticket while it is being replaced.
+                retry = await self._tickets.replace(retry, _RETRY_LINGER)
+            sent_at = time.monotonic()
+            is_stored = await self._tickets.fill(ticket, loaded.data, options)
+            if isinstance(retry, Ticket) and not is_stored:
                 self._tickets.forget(retry)
+        finally:
+            await self._abandon_all(retry, ticket)
         return _Loaded(loaded.data, sent_at) if is_stored else loaded
 
     async def _load_uncached(self, request: Request, reason: str, valid_at: float) -> _Loaded:

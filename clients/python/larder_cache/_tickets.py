@@ -43,7 +43,25 @@ class Tickets:
         """Returns whether Larder has stored the result. The caller has its own either way."""
         if data is None:
             return await self._settle("LARDER.NOTFOUND", ticket)
-        return await self._settle("LARDER.FILL", ticket, data, *options)
+        try:
+            return await self._settle("LARDER.FILL", ticket, data, *options)
+        except exceptions.ResponseError:
+            # Larder takes the ticket back when it rejects a fill.
+            raise
+        except Exception:
+            # redis-py has not sent the command, for example because it can't encode a tag.
+            await self._send("LARDER.ABANDON", ticket)
+            raise
+
+    async def replace(self, ticket: Ticket, seconds: float) -> Reply:
+        """Gives `ticket` back and asks for one that lasts `seconds`. Returns `None` if it can't ask."""
+        await self.abandon(ticket)
+        try:
+            return await self.fetch(ticket.key, seconds)
+        except Exception as error:
+            if not (self._is_closed or is_retryable(error)):
+                raise
+            return None
 
     async def abandon(self, reply: Reply) -> None:
         """Gives `reply` back if it is a ticket that is still open."""

@@ -3,11 +3,13 @@
 import multiprocessing
 import pickle
 import socket
+import time
 from collections.abc import Callable
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import Future, ThreadPoolExecutor
 from datetime import date
 from threading import Barrier
 from typing import Any
+from uuid import uuid4
 
 import pytest
 import redis
@@ -126,6 +128,8 @@ def test_not_found_and_empty_values_are_cached_until_their_tag_is_invalidated(ke
         (no_load, {"ttl": 0}, ValueError),
         (no_load, {"timeout": 61}, ValueError),
         (lambda: 1, {"tags": [""]}, redis.ResponseError),
+        (lambda: 1, {"tags": [uuid4()]}, redis.DataError),
+        (lambda: 1, {"tags": ["\ud800"]}, UnicodeEncodeError),
     ],
 )
 def test_mistake_raises_and_frees_the_key(
@@ -188,8 +192,15 @@ def test_cluster_client_invalidates_a_tag(key: str) -> None:
     ids=["missing", "changing", "large"],
 )
 def test_waiters_do_not_load_in_turn_if_nothing_can_be_cached(
-    key: str, threads: ThreadPoolExecutor, waiters: Waiters, value: str | None, tag: str | None
+    key: str,
+    threads: ThreadPoolExecutor,
+    waiters: Waiters,
+    value: str | None,
+    tag: str | None,
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
+    # On a busy machine, the waiters may need more than a second.
+    monkeypatch.setattr("larder_cache._session._RETRY_LINGER", 60.0)
     first, together, turns = SlowLoad(None), Barrier(8, timeout=WAIT_MAX), iter(range(10))
 
     def load() -> str | None:
@@ -206,6 +217,62 @@ def test_waiters_do_not_load_in_turn_if_nothing_can_be_cached(
     waiters.expect(9)
     first.may_end.set()
     assert [result.result() for result in results] == [value] * 10
+
+
+def load_as_waiter(
+    key: str,
+    threads: ThreadPoolExecutor,
+    waiters: Waiters,
+    load: Callable[[], Any],
+    cache: Cache | None = None,
+    **options: Any,
+) -> Future[Any]:
+    """Runs `load` in a caller that has waited for another process, whose load has failed."""
+    first = SlowLoad(LookupError("down"))
+    failed = threads.submit(cache_at(0, timeout=60).get_or_load, key, first)
+    assert first.started.wait(WAIT_MAX)
+    result = threads.submit((cache or cache_at(1, timeout=60)).get_or_load, key, load, **options)
+    waiters.expect(1)
+    first.may_end.set()
+    assert failed.exception() is first.result
+    return result
+
+
+@pytest.mark.parametrize("value", [None, "found"])
+def test_stored_result_leaves_no_retry_ticket(
+    key: str, threads: ThreadPoolExecutor, waiters: Waiters, value: str | None
+) -> None:
+    assert load_as_waiter(key, threads, waiters, lambda: value).result() == value
+    assert is_free(f"{key}:larder-retry")
+
+
+def test_rejected_fill_leaves_no_ticket(key: str, threads: ThreadPoolExecutor, waiters: Waiters) -> None:
+    with pytest.raises(redis.DataError):
+        load_as_waiter(key, threads, waiters, lambda: 1, tags=[uuid4()]).result()
+    assert is_free(key)
+    assert is_free(f"{key}:larder-retry")
+
+
+def test_retry_ticket_of_a_refused_result_does_not_last_for_the_timeout(
+    key: str, threads: ThreadPoolExecutor, waiters: Waiters
+) -> None:
+    assert load_as_waiter(key, threads, waiters, lambda: cache_at(2).invalidate(keys=[key])).result() is None
+    deadline = time.monotonic() + WAIT_MAX
+    while not is_free(f"{key}:larder-retry"):
+        assert time.monotonic() < deadline
+
+
+def test_waiter_returns_its_value_if_the_cache_is_closed_during_its_load(
+    key: str, threads: ThreadPoolExecutor, waiters: Waiters
+) -> None:
+    cache = cache_at(1, timeout=60)
+
+    def load() -> str:
+        cache.close()
+        return "late"
+
+    assert load_as_waiter(key, threads, waiters, load, cache).result() == "late"
+    assert is_free(f"{key}:larder-retry")
 
 
 def test_failing_database_gets_one_query_at_a_time(key: str, threads: ThreadPoolExecutor, waiters: Waiters) -> None:
