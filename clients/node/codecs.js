@@ -2,6 +2,8 @@
 
 "use strict";
 
+const { types } = require("node:util");
+
 /** @import { TextClass } from "./index" */
 
 /**
@@ -15,6 +17,14 @@ const RICH_PREFIX = `${RICH_MARK}node:`;
 
 /** Stands for the prototype of `undefined`. */
 const NO_VALUE = Symbol("undefined");
+
+/** Each realm, such as the sandbox of a Jest test, has its own copy of these classes. They print the same. */
+const BUILT_IN_PROTOTYPES = new Map(
+  Object.entries({ Object, Array, Set, Map, Date, Uint8Array }).map(([name, type]) => [
+    `function ${name}() { [native code] }`,
+    type.prototype,
+  ]),
+);
 
 /** @type {Record<string, Kind>} */
 const KINDS = {
@@ -60,7 +70,9 @@ class JsonCodec {
   encode(value) {
     const misfit = findMisfit(value, "value");
     if (!misfit) return toJson(value);
-    const advice = "pass { codec: new RichCodec() }, which carries dates, decimals, BigInts, maps, sets and bytes";
+    // If RichCodec would not help either, this throws with other advice.
+    new RichCodec().encode(value);
+    const advice = "pass { codec: new RichCodec() }, which carries dates, BigInts, maps, sets and bytes";
     throw new TypeError(`JSON can't carry ${misfit}: convert it, or ${advice}`);
   }
 
@@ -85,7 +97,7 @@ class RichCodec {
 
   /** @param {unknown} value */
   encode(value) {
-    return findMisfit(value, "value") ? RICH_PREFIX + toJson(this.#pack(value)) : toJson(value);
+    return findMisfit(value, "value") ? RICH_PREFIX + toJson(this.#pack(value, "value")) : toJson(value);
   }
 
   /** @param {Buffer} data */
@@ -96,18 +108,22 @@ class RichCodec {
 
   /**
    * @param {unknown} value
+   * @param {string} place
    * @returns {unknown}
    */
-  #pack(value) {
+  #pack(value, place) {
     if (isJsonScalar(value)) return value;
-    if (isPlainObject(value)) return mapFields(value, (field) => this.#pack(field));
-    const name = this.#names.get(value === undefined ? NO_VALUE : Object.getPrototypeOf(value));
+    if (isPlainObject(value)) return mapFields(value, (field, name) => this.#pack(field, name));
+    const name = this.#names.get(value === undefined ? NO_VALUE : prototypeOf(value));
     const kind = name && this.#kinds.get(name);
     if (kind && (name?.startsWith("class ") || !hasExtras(value))) {
-      return [name, ...Array.from(kind.toParts(value), (part) => this.#pack(part))];
+      return [name, ...Array.from(kind.toParts(value), (part) => this.#pack(part, place))];
     }
-    const advice = "If its text is all of its state, name its class, as in new RichCodec({ Decimal })";
-    throw new TypeError(`RichCodec can't carry ${describe(value)}. ${advice}. Otherwise convert it to a plain object.`);
+    throw new TypeError(
+      `the codec can't carry ${describe(value)} in ${JSON.stringify(place)}: convert it to a plain object, ` +
+        "as a model's toJSON() does. If its text is all of its state, you can name its class instead, " +
+        "as in { codec: new RichCodec({ Decimal }) }",
+    );
   }
 
   /**
@@ -147,7 +163,7 @@ function textKind(type) {
  */
 function findMisfit(value, place) {
   if (isJsonScalar(value)) return undefined;
-  const isArray = Array.isArray(value) && Object.getPrototypeOf(value) === Array.prototype && !hasExtras(value);
+  const isArray = Array.isArray(value) && prototypeOf(value) === Array.prototype && !hasExtras(value);
   if (!isArray && !isPlainObject(value)) return `${describe(value)} in ${JSON.stringify(place)}`;
   for (const [name, field] of Object.entries(value)) {
     const misfit = findMisfit(field, isArray ? place : name);
@@ -166,7 +182,20 @@ function isJsonScalar(value) {
  * @returns {value is object}
  */
 function isPlainObject(value) {
-  return value instanceof Object && Object.getPrototypeOf(value) === Object.prototype && !hasExtras(value);
+  return typeof value === "object" && value !== null && prototypeOf(value) === Object.prototype && !hasExtras(value);
+}
+
+/**
+ * Returns the prototype of `value`, or this realm's copy of it if it belongs to a built-in class.
+ * @param {unknown} value
+ * @returns {unknown}
+ */
+function prototypeOf(value) {
+  const prototype = Object.getPrototypeOf(value);
+  if (prototype === Object.prototype || prototype === Array.prototype) return prototype;
+  const type = prototype?.constructor;
+  if (typeof type !== "function" || type.prototype !== prototype) return prototype;
+  return BUILT_IN_PROTOTYPES.get(Function.prototype.toString.call(type)) ?? prototype;
 }
 
 /**
@@ -182,8 +211,8 @@ function hasExtras(value) {
     const names = Object.keys(value);
     return names.length !== value.length || (names.length > 0 && names.at(-1) !== String(value.length - 1));
   }
-  if (value instanceof Date || value instanceof Map || value instanceof Set) return Object.keys(value).length > 0;
-  return value instanceof Number || value instanceof BigInt;
+  if (types.isDate(value) || types.isMap(value) || types.isSet(value)) return Object.keys(value).length > 0;
+  return types.isBoxedPrimitive(value);
 }
 
 /** @param {unknown} value */
@@ -196,15 +225,27 @@ function describe(value) {
 
 /**
  * @param {object} fields
- * @param {(field: unknown) => unknown} convert
+ * @param {(field: unknown, name: string) => unknown} convert
  */
 function mapFields(fields, convert) {
-  return Object.fromEntries(Object.entries(fields).map(([name, field]) => [name, convert(field)]));
+  return Object.fromEntries(Object.entries(fields).map(([name, field]) => [name, convert(field, name)]));
 }
 
 /** @param {unknown} value */
 function toJson(value) {
-  return JSON.stringify(value, (_, field) => (Object.is(field, -0) ? JSON.rawJSON("-0.0") : field));
+  return JSON.stringify(value, (_, field) => {
+    if (Object.is(field, -0)) return JSON.rawJSON("-0.0");
+    // Without an exponent, other languages would read the printed digits as a different integer.
+    return Number.isInteger(field) && !printsExactly(field) ? JSON.rawJSON(field.toExponential()) : field;
+  });
+}
+
+/**
+ * Above 2 ** 53, the digits that JavaScript prints may be rounded: 1152921504606847000 for 1152921504606846976.
+ * @param {number} integer
+ */
+function printsExactly(integer) {
+  return Number.isSafeInteger(integer) || String(integer) === String(BigInt(integer));
 }
 
 /**
@@ -214,7 +255,7 @@ function toJson(value) {
 function fromJson(text) {
   if (!/\d{16}/.test(text)) return JSON.parse(text);
   return JSON.parse(text, (name, value, /** @type {{ source?: string }} */ { source = "" } = {}) => {
-    if (!/^-?\d{16,}$/.test(source) || String(value) === source) return value;
+    if (!/^-?\d{16,}$/.test(source) || (String(value) === source && printsExactly(value))) return value;
     throw new RangeError(`JavaScript would round the integer in ${JSON.stringify(name)}: store it as a string`);
   });
 }
@@ -240,7 +281,7 @@ function rejectDropped(name, value) {
     (value === undefined && !Array.isArray(this));
   if (isCarried) return value;
   const place = name ? ` in ${JSON.stringify(name)}` : "";
-  throw new TypeError(`JSON can't carry the ${type}${place}: convert it, or pass { codec: new RichCodec() }`);
+  throw new TypeError(`JSON can't carry the ${type}${place}: convert it, or pass a codec`);
 }
 
 module.exports = { JsonCodec, PlainJsonCodec, RichCodec };

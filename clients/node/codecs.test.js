@@ -6,6 +6,7 @@ const assert = require("node:assert/strict");
 const { randomUUID } = require("node:crypto");
 const { test } = require("node:test");
 const { inspect } = require("node:util");
+const vm = require("node:vm");
 
 const { Cache, JsonCodec, PlainJsonCodec, RichCodec } = require("./index");
 const { isFree, noLoad, observer } = require("./test-support");
@@ -72,7 +73,12 @@ test("both codecs throw for what they would change", () => {
 });
 
 test("JSON comes back equal, and RichCodec stores it as JSON", () => {
-  const value = { ["__proto__"]: { id: 7 }, names: ["Date", "é"], numbers: [1.5, -0, 2 ** 60], parent: null };
+  const value = {
+    ["__proto__"]: { id: 7 },
+    names: ["Date", "é"],
+    numbers: [1.5, -0, 2 ** 60, -(2 ** 60), 1e18, 2 ** 80],
+    parent: null,
+  };
   for (const codec of [new JsonCodec(), new RichCodec()]) {
     assert.deepEqual([roundTrip(codec, value), JSON.parse(codec.encode(value))], [value, value]);
   }
@@ -96,11 +102,51 @@ test("a reader of JSON throws for a rich value", () => {
 
 test("an integer from another language is not rounded", () => {
   for (const codec of [new JsonCodec(), new RichCodec()]) {
-    assert.throws(() => codec.decode(Buffer.from('{"id":9007199254740993}')), /round the integer in "id"/);
+    // The second is how JavaScript prints the third, so neither would both compare and print as it was stored.
+    for (const id of [2n ** 53n + 1n, 1152921504606847000n, 2n ** 60n, -1152921504606847000n, 10n ** 400n]) {
+      assert.throws(() => codec.decode(Buffer.from(`{"id":${id}}`)), /round the integer in "id"/);
+    }
+    for (const id of [2n ** 53n, 10n ** 18n]) assert.equal(BigInt(codec.decode(Buffer.from(String(id)))), id);
   }
 });
 
 test("plain JSON converts silently", () => {
   const value = { at: new Date(0), gone: undefined };
   assert.deepEqual(roundTrip(new PlainJsonCodec(), value), { at: "1970-01-01T00:00:00.000Z" });
+});
+
+test("plain JSON throws for what would become null or an empty object", () => {
+  for (const f of [NaN, Infinity, new Map(), [undefined], () => {}]) {
+    assert.throws(() => new PlainJsonCodec().encode({ f }), /can't carry .*: convert it, or pass a codec$/);
+  }
+});
+
+test("values from another realm are carried, as under Jest", () => {
+  const json = vm.runInNewContext("({ a: [1, { b: null }] })");
+  for (const codec of [new JsonCodec(), new RichCodec()]) assert.equal(codec.encode(json), '{"a":[1,{"b":null}]}');
+  const rich = "({ at: [new Date(0)], map: new Map([[1, new Set([{}])]]), bytes: new Uint8Array([1]) })";
+  assert.deepEqual(roundTrip(new RichCodec(), vm.runInNewContext(rich)), vm.runInThisContext(rich));
+});
+
+test("values from another realm are not changed either", () => {
+  const sources = [
+    "new (class Map {})()",
+    "new (class Rows extends Array {})()",
+    "Object.create({ constructor: Object })",
+    "Object.assign(new Date(0), { zone: 1 })",
+    "Object.assign(new Set(), { count: 1 })",
+    "Object(1)",
+  ];
+  for (const source of sources) assert.throws(() => new RichCodec().encode(vm.runInNewContext(source)), /can't carry/);
+});
+
+test("an error recommends RichCodec only if that carries the value", () => {
+  class User {}
+  assert.throws(() => new JsonCodec().encode({ at: new Date(0) }), /the Date in "at".*new RichCodec\(\)/);
+  for (const codec of [new JsonCodec(), new RichCodec()]) {
+    assert.throws(
+      () => codec.encode({ at: new Date(0), owners: [new User()] }),
+      ({ message }) => /the User in "owners": convert it to a plain/.test(message) && !message.includes("RichCodec()"),
+    );
+  }
 });

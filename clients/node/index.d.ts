@@ -18,7 +18,10 @@ export class JsonCodec implements Codec {
   decode(data: Buffer): unknown;
 }
 
-/** JSON as `JSON.stringify` writes it: a `Date` comes back as a string, and a class instance as a plain object. */
+/**
+ * JSON that may change a value: a `Date` comes back as a string, and a class instance as a plain object. It throws for
+ * what would become `null` or `{}`, such as `NaN` or a `Map`.
+ */
 export class PlainJsonCodec implements Codec {
   encode(value: unknown): string;
   decode(data: Buffer): unknown;

@@ -6,6 +6,17 @@ from base64 import b64decode, b64encode
 from collections.abc import Callable
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
+from ipaddress import (
+    IPv4Address,
+    IPv4Interface,
+    IPv4Network,
+    IPv6Address,
+    IPv6Interface,
+    IPv6Network,
+    ip_address,
+    ip_interface,
+    ip_network,
+)
 from typing import Any, NamedTuple, Protocol
 from uuid import UUID
 from zoneinfo import ZoneInfo
@@ -13,6 +24,8 @@ from zoneinfo import ZoneInfo
 # No JSON text starts like this, so a reader that expects JSON fails instead of returning a wrong value.
 _RICH_MARK = b"larder:"
 _RICH_PREFIX = _RICH_MARK + b"python:"
+
+_JSON_SCALARS = (type(None), bool, int, float, str)
 
 
 class Codec(Protocol):
@@ -24,7 +37,7 @@ class Codec(Protocol):
 
 
 class PlainJsonCodec:
-    """JSON as the module `json` writes it: a tuple comes back as a list, and the key `7` as `"7"`."""
+    """JSON that may change a value: a tuple comes back as a list, and the key `7` as `"7"`. It raises for NaN."""
 
     def dumps(self, value: Any, /) -> bytes:
         return _to_json(value)
@@ -40,6 +53,8 @@ class JsonCodec:
         try:
             return _to_exact_json(value)
         except (TypeError, ValueError) as error:
+            # If RichCodec would not help either, this raises with other advice.
+            _to_rich_json(value)
             advice = "pass codec=larder_cache.RichCodec(), which carries dates, decimals, UUIDs, tuples and more"
             kind = TypeError if isinstance(error, TypeError) else ValueError
             raise kind(f"JSON can't carry this value ({error}): convert it, or {advice}") from error
@@ -49,7 +64,7 @@ class JsonCodec:
 
 
 class RichCodec:
-    """Also carries dates, times, timedeltas, decimals, UUIDs, bytes, tuples, sets, and dictionaries with any such keys.
+    """Also carries dates, times, timedeltas, decimals, NaN, UUIDs, IP addresses, bytes, tuples, sets, and such keys.
 
     A value that JSON can carry is stored as JSON, so other codecs and languages can read it.
     """
@@ -58,11 +73,7 @@ class RichCodec:
         try:
             return _to_exact_json(value)
         except (TypeError, ValueError):
-            packed = _pack(value)
-        data = _RICH_PREFIX + _to_json(packed)
-        if self.loads(data) != value:
-            raise ValueError("RichCodec can't carry this value, because it would not come back equal, as with NaN")
-        return data
+            return _to_rich_json(value)
 
     def loads(self, data: bytes, /) -> Any:
         if data.startswith(_RICH_PREFIX):
@@ -79,6 +90,13 @@ def _to_exact_json(value: Any) -> bytes:
     if json.loads(data) != value:
         raise TypeError("a tuple would become a list, or a key that is not a string would become one")
     return data
+
+
+def _to_rich_json(value: Any) -> bytes:
+    try:
+        return _RICH_PREFIX + _to_json(_pack(value))
+    except RecursionError:
+        raise ValueError("the codec can't carry a value that contains itself or is this deep: convert it") from None
 
 
 def _from_json(data: bytes) -> Any:
@@ -104,7 +122,7 @@ def _with_zone(value: datetime | time, zone: str | None, fold: int) -> datetime 
     return value.replace(tzinfo=ZoneInfo(zone) if zone else value.tzinfo, fold=fold)
 
 
-# A datetime is a date too, so it comes first.
+# A datetime is a date too, and an interface an address, so they come first.
 _KINDS = {
     "list": _Kind(list, iter, lambda *items: list(items)),
     "tuple": _Kind(tuple, iter, lambda *items: items),
@@ -115,6 +133,9 @@ _KINDS = {
     "bytes": _Kind((bytes, bytearray, memoryview), lambda value: [b64encode(value).decode()], b64decode),
     "decimal": _Kind(Decimal, lambda value: [str(value)], Decimal),
     "uuid": _Kind(UUID, lambda value: [str(value)], UUID),
+    "ip_interface": _Kind((IPv4Interface, IPv6Interface), lambda value: [str(value)], ip_interface),
+    "ip_address": _Kind((IPv4Address, IPv6Address), lambda value: [str(value)], ip_address),
+    "ip_network": _Kind((IPv4Network, IPv6Network), lambda value: [str(value)], ip_network),
     "datetime": _Kind(datetime, _clock_parts, lambda text, *zone: _with_zone(datetime.fromisoformat(text), *zone)),
     "time": _Kind(time, _clock_parts, lambda text, *zone: _with_zone(time.fromisoformat(text), *zone)),
     "date": _Kind(date, lambda value: [value.isoformat()], date.fromisoformat),
@@ -123,16 +144,27 @@ _KINDS = {
 
 
 def _pack(value: Any) -> Any:
+    """Compares each level with a copy that shares its parts. Two whole values with a NaN would never be equal."""
     if value is None or isinstance(value, str | int) or (isinstance(value, float) and math.isfinite(value)):
-        return value
-    if isinstance(value, dict) and all(isinstance(key, str) for key in value):
-        return {key: _pack(item) for key, item in value.items()}
+        if type(value) in _JSON_SCALARS or json.loads(_to_json(value)) == value:
+            return value
+    elif isinstance(value, dict) and all(isinstance(key, str) for key in value):
+        if dict(value.items()) == value:
+            return {key: _pack(item) for key, item in value.items()}
     # A named tuple would come back equal, but without its names.
-    if not hasattr(value, "_fields"):
-        for name, kind in _KINDS.items():
-            if isinstance(value, kind.types):
-                return [name, *map(_pack, kind.to_parts(value))]
-    raise TypeError(f"RichCodec can't carry a {type(value).__name__}: convert it, for example to a dictionary")
+    elif not hasattr(value, "_fields") and (name := _kind_of(value)):
+        parts = list(_KINDS[name].to_parts(value))
+        if _is_nan(value) or _KINDS[name].from_parts(*parts) == value:
+            return [name, *map(_pack, parts)]
+    raise TypeError(f"the codec can't carry a {type(value).__name__}: convert it, for example to a dictionary")
+
+
+def _kind_of(value: Any) -> str | None:
+    return next((name for name, kind in _KINDS.items() if isinstance(value, kind.types)), None)
+
+
+def _is_nan(value: Any) -> bool:
+    return value.is_nan() if isinstance(value, Decimal) else isinstance(value, float) and math.isnan(value)
 
 
 def _unpack(packed: Any) -> Any:
