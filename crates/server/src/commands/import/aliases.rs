@@ -70,7 +70,8 @@ pub(super) async fn shared_with(
     let other_database = ImportConnection::open(&target.connection().endpoint, earlier.number).await?;
     let found: Vec<bool> = other_database.send(&commands).await?;
     remove_markers(target.connection(), &markers).await?;
-    let shared = Vec::from_iter(markers.iter().zip(found).filter_map(|(it, is_found)| is_found.then(|| prefix_of(it))));
+    let shared =
+        Vec::from_iter(markers.iter().zip(found).filter(|(_, is_found)| *is_found).map(|(it, _)| prefix_of(it)));
     Ok(repeated.into_iter().filter(|key| shared.contains(&prefix_of(key))).cloned().collect())
 }
 
