@@ -169,10 +169,10 @@ async fn origins_content_type_tags_and_ttl_survive_the_puts() {
 fn start_behind(reads_back: bool) -> (Cluster, FakeRecords) {
     let origin = Arc::new(ShoutingOrigin(FakeStore::new(1)));
     let writer: Arc<dyn Store> = if reads_back { origin.clone() } else { Arc::new(origin.0.clone()) };
-    start_behind_at(origin, writer)
+    start_behind_at(&origin, &writer)
 }
 
-fn start_behind_at(origin: Arc<ShoutingOrigin>, writer: Arc<dyn Store>) -> (Cluster, FakeRecords) {
+fn start_behind_at(origin: &Arc<ShoutingOrigin>, writer: &Arc<dyn Store>) -> (Cluster, FakeRecords) {
     let disk = FakeRecords::new();
     let cluster = Cluster::with_groups(&FakeNetwork::default(), 1, FakeOrigin::new(1), |node| {
         node.set_records(Arc::new(disk.clone()), false)?;
@@ -231,7 +231,8 @@ async fn slow_read_back_does_not_delay_the_flushes() {
 #[tokio::test(start_paused = true)]
 async fn next_load_gets_the_tags_of_a_put_that_could_not_be_read_back() {
     let origin = Arc::new(ShoutingOrigin(FakeStore::new(1)));
-    let (cluster, disk) = start_behind_at(origin.clone(), origin.clone());
+    let writer: Arc<dyn Store> = origin.clone();
+    let (cluster, disk) = start_behind_at(&origin, &writer);
     let group = &cluster.groups[0];
     group.put("k", described("fail", "text/plain", &["put"]), None, Condition::Always, TIMEOUT).await.unwrap();
     disk.flush().await.unwrap();
