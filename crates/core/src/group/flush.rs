@@ -71,7 +71,9 @@ impl FlushPath {
         let doubtful = self.journal.settle(settlements).await?;
         // Invalidate last. While the record exists, a get would cache it again.
         join_all(doubtful.iter().map(|settlement| self.invalidate(settlement))).await;
-        for Settlement { key, version, .. } in doubtful.into_iter().filter(|it| self.origin.has_flushed_put(&it.key)) {
+        for Settlement { key, version, .. } in
+            doubtful.into_iter().filter(|it| self.origin.flushed_puts.contains(&it.key))
+        {
             // The group's further flushes must not wait for a slow load.
             self.cluster.runtime().spawn(self.read_back(key, version));
         }
@@ -83,10 +85,10 @@ impl FlushPath {
         let (reads, origin, group) = (self.reads.clone(), self.origin.clone(), self.cache.name().clone());
         async move {
             match reads.get_again(key.as_bytes(), Instant::now() + origin.hard_timeout()).await {
-                Ok(_) => origin.forget_flushed_put(&key, version),
+                Ok(_) => origin.flushed_puts.forget(&key, version),
                 Err(error) => {
                     tracing::debug!(%group, %error, "a flushed put is not read back, so its next get loads it");
-                    origin.postpone_flushed_put(&key, version);
+                    origin.flushed_puts.postpone(&key, version);
                 }
             }
         }
@@ -180,8 +182,10 @@ impl Store for MeteredStore {
                 let is_doubtful =
                     result? == Applied::Unconfirmed || origin.may_be_alias(&key) || origin.may_miss_changes(&key);
                 match metadata.filter(|_| reads_back && !is_doubtful) {
-                    Some(metadata) => origin.remember_flushed_put(key.clone(), version, metadata),
-                    None => origin.forget_flushed_put(&key, version),
+                    Some(metadata) => {
+                        origin.flushed_puts.remember(key.clone(), version, metadata, self.path.cache.now());
+                    }
+                    None => origin.flushed_puts.forget(&key, version),
                 }
                 if is_doubtful || reads_back {
                     self.path.journal.invalidate_once_settled(key);

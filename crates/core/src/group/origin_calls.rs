@@ -1,7 +1,6 @@
 //! [`OriginCalls`]: calls a group's [`Origin`], if it has one, with the group's current settings and metrics.
 
 use std::{
-    collections::HashMap,
     pin::pin,
     sync::{
         Arc,
@@ -10,18 +9,17 @@ use std::{
     time::Duration,
 };
 
-use parking_lot::Mutex;
 use tokio::time::Instant;
 use tracing::Instrument;
 
 use super::{
     alias,
-    cache::LocalCache,
+    cache::{FlushedPuts, LocalCache},
     errors::{unreachable_error, wait_error},
     host::GroupHost,
 };
 use crate::{
-    Change, Error, ErrorKind, Key, Moment, Update, Value, Version, View,
+    Change, Error, ErrorKind, Key, Update, Value, View,
     cluster::Cluster,
     flight::WaitError,
     message::{EntryPage, PeerWrite, SaltedSource, WriteOp},
@@ -33,31 +31,12 @@ use crate::{
     trace::{SpanHandle, within},
 };
 
-/// How many flushed puts may wait for a load that succeeds. They take a few MiB.
-const OVERDUE_PUTS_MAX: usize = 16_384;
-
 pub(super) struct OriginCalls {
     cluster: Arc<Cluster>,
     cache: Arc<LocalCache>,
     origin: Option<Origin>,
     has_feed: AtomicBool,
-    /// The write-behind puts that have been flushed, but not read back yet.
-    flushed_puts: Mutex<HashMap<Key, FlushedPut>>,
-}
-
-struct FlushedPut {
-    /// Has the put's tags and media type, and what remained of its ttl as its expiry.
-    metadata: Value,
-    version: Version,
-    flushed_at: Moment,
-    /// Set once its own read has failed. The key's next load then takes it.
-    is_overdue: bool,
-}
-
-impl FlushedPut {
-    fn ttl_left(&self, now: Moment) -> Option<Duration> {
-        self.metadata.expiry().map(|left| left.saturating_sub(now.since(self.flushed_at)))
-    }
+    pub(super) flushed_puts: FlushedPuts,
 }
 
 impl OriginCalls {
@@ -67,7 +46,7 @@ impl OriginCalls {
             cache: cache.clone(),
             origin,
             has_feed: AtomicBool::default(),
-            flushed_puts: Mutex::default(),
+            flushed_puts: FlushedPuts::default(),
         }
     }
 
@@ -177,36 +156,6 @@ impl OriginCalls {
             && !self.cache.config().has_one_spelling
     }
 
-    /// Gives the loads of `key` the metadata of a put that has just been flushed.
-    pub(super) fn remember_flushed_put(&self, key: Key, version: Version, metadata: Value) {
-        self.flushed_puts
-            .lock()
-            .insert(key, FlushedPut { metadata, version, flushed_at: self.cache.now(), is_overdue: false });
-    }
-
-    pub(super) fn has_flushed_put(&self, key: &Key) -> bool {
-        self.flushed_puts.lock().contains_key(key)
-    }
-
-    /// Keeps a put that could not be read back for the key's next load, if there is room.
-    pub(super) fn postpone_flushed_put(&self, key: &Key, version: Version) {
-        let mut puts = self.flushed_puts.lock();
-        let has_room = puts.len() <= OVERDUE_PUTS_MAX;
-        match puts.get_mut(key).filter(|put| put.version <= version) {
-            Some(put) if has_room => put.is_overdue = true,
-            Some(_) => drop(puts.remove(key)),
-            None => {}
-        }
-    }
-
-    /// Forgets the flushed put of `key`, unless it is newer than `version`.
-    pub(super) fn forget_flushed_put(&self, key: &Key, version: Version) {
-        let mut puts = self.flushed_puts.lock();
-        if puts.get(key).is_some_and(|put| put.version <= version) {
-            puts.remove(key);
-        }
-    }
-
     /// Rejects the load if the key or the origin is backing off after failures.
     #[inline]
     pub(super) fn check_breaker(&self, key: &Key) -> Result<BreakerVerdict, Error> {
@@ -274,14 +223,10 @@ impl OriginCalls {
         if self.may_miss_changes(key) {
             return OriginValue { ttl: Some(Duration::ZERO), ..loaded };
         }
-        if !self.cache.writes_behind() {
-            return loaded;
-        }
-        let mut puts = self.flushed_puts.lock();
-        let Some(put) = puts.get(key) else { return loaded };
-        let loaded = add_put_metadata(loaded, &put.metadata, put.ttl_left(self.cache.now()));
-        if put.is_overdue {
-            puts.remove(key);
+        if self.cache.writes_behind()
+            && let Some((put, ttl_left)) = self.flushed_puts.inherit(key, self.cache.now())
+        {
+            return add_put_metadata(loaded, &put, ttl_left);
         }
         loaded
     }

@@ -118,6 +118,7 @@ pub trait Store: Send + Sync + 'static {
 
     /// Returns whether the origin may store other bytes than it is given, as a database with defaults or triggers does.
     /// A write-through put then loads the key again and caches what it finds, and a write-behind flush invalidates it.
+    /// Either way, the value that is loaded keeps the put's ttl and tags.
     fn reads_back(&self) -> bool {
         false
     }

@@ -3,6 +3,7 @@
 //! All parts of a group share it. It does not know which node may serve a key, and calls no peer or origin.
 
 mod batched_gets;
+mod flushed_puts;
 mod following;
 mod jitter;
 mod joint_commits;
@@ -23,6 +24,7 @@ use std::{
 use arc_swap::Guard;
 use tokio::time::Instant;
 
+pub(super) use self::flushed_puts::FlushedPuts;
 pub(crate) use self::sharding::{KeyLayout, plain_name_of};
 use self::{
     batched_gets::BatchedGets, following::FollowLease, jitter::Jitter, joint_commits::JointCommits,
