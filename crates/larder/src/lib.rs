@@ -155,6 +155,8 @@ pub mod internal {
     pub use crate::http_api::api::UNKNOWN_HOST_HEADER;
     #[cfg(feature = "tower")]
     pub use crate::layer::proxy::*;
+    #[cfg(feature = "simulation")]
+    pub use crate::node::simulation::SimulatedHost;
     pub use crate::{
         metrics::{ClientCounts, ProxyStats},
         node::{

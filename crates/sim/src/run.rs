@@ -42,10 +42,10 @@ impl Run {
         exit_on_panic_or_hang();
         larder_core::simulation::enter(self.without);
         let scheduler = Scheduler::new(Plan::new(self.seed, self.mode))?;
-        let (world, network) = (scheduler.world(), scheduler.world());
-        let counts_transit = self.without != Some(TRANSIT_RULE);
-        let connect = move |address: &str, sent| (network.connect(address, sent), network.is_reachable(address));
-        larder_peer::grpc::simulation::enter(connect, counts_transit);
+        let world = scheduler.world();
+        if self.without == Some(TRANSIT_RULE) {
+            larder_peer::grpc::simulation::ignore_transit();
+        }
         if logs {
             tracing::subscriber::set_global_default(NodeLog(world.clone()))?;
         }

@@ -16,13 +16,14 @@ const LAYERS: &[(&str, &[&str])] = &[
     ("larder-bench", &[]),
     ("larder-server", &["larder", "larder-core", "larder-net", "larder-redis", "larder-bench"]),
     ("larder-count", &["larder-core", "larder-peer", "larder-redis", "larder-server"]),
-    ("larder-sim", &["larder", "larder-core", "larder-peer", "larder-cluster"]),
+    ("larder-sim", &["larder", "larder-core", "larder-peer", "larder-cluster", "larder-harness"]),
+    ("larder-harness", &["larder", "larder-core", "larder-peer"]),
     ("larder-testkit", &["larder-core"]),
     ("xtask", &[]),
 ];
 
-/// The load generator and the test kit.
-const TEST_TOOLS: [&str; 3] = ["larder-bench", "larder-sim", "larder-testkit"];
+/// The load generator and the crates that only tests use.
+const TEST_TOOLS: [&str; 4] = ["larder-bench", "larder-harness", "larder-sim", "larder-testkit"];
 
 /// The modules that the core must not use.
 const IO_MODULES: &[&str] = &[

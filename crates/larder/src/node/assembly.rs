@@ -48,6 +48,8 @@ impl NodeBuilder {
         let lacks_quorum_setting = self.min_members.is_none() && !membership.is_fixed();
         let locks = self.create_locks(&core, lacks_quorum_setting, &mut rng);
         let service = core.service(Protocol::Grpc);
+        #[cfg(feature = "simulation")]
+        let service = self.host.iter().fold(service, |service, host| host.wrap_service(service));
         let endpoint = PeerEndpoint::new(service, core.identity().clone(), self.security.clone());
         let setup = self.peer_setup(&served_by);
         // A node that is alone or wired by hand leaves its groups usable when it is dropped.
@@ -81,9 +83,16 @@ impl NodeBuilder {
             is_private: !stops_on_drop && self.settings.discovery.is_none(),
         };
         self.meet_peers(&mut supervisor, served_by, setup);
-        supervisor.member_tasks.spawn(keep_records(core.clone(), supervisor.journal.subscribe()).boxed());
-        supervisor.member_tasks.spawn(core.clone().follow(membership.clone()).boxed());
-        supervisor.member_tasks.spawn(core.clone().claim_slots().boxed());
+        let member_tasks = [
+            keep_records(core.clone(), supervisor.journal.subscribe()).boxed(),
+            core.clone().follow(membership.clone()).boxed(),
+            core.clone().claim_slots().boxed(),
+        ];
+        for task in member_tasks {
+            #[cfg(feature = "simulation")]
+            let task = self.host.iter().fold(task, |task, host| host.wrap_task(task));
+            supervisor.member_tasks.spawn(task);
+        }
 
         let journal = supervisor.journal.clone();
         let has_opened_groups = supervisor.has_opened_groups.clone();
@@ -148,7 +157,12 @@ impl NodeBuilder {
     }
 
     pub(super) fn grpc_transport(&self) -> GrpcTransport {
-        GrpcTransport::with_security(self.security.clone())
+        let transport = GrpcTransport::with_security(self.security.clone());
+        #[cfg(feature = "simulation")]
+        if let Some(host) = &self.host {
+            return transport.simulated(host.dialer());
+        }
+        transport
     }
 
     fn create_locks(&mut self, core: &larder_core::Node, lacks_quorum_setting: bool, rng: &mut fastrand::Rng) -> Locks {

@@ -46,6 +46,8 @@ mod security;
 pub(crate) mod server;
 mod settings;
 mod shutdown;
+#[cfg(feature = "simulation")]
+pub(crate) mod simulation;
 mod start;
 pub(crate) mod start_condition;
 #[cfg(feature = "test-util")]
@@ -282,6 +284,8 @@ pub struct NodeBuilder {
     security_settings: larder_peer::security::SecuritySettings,
     /// Loaded from the settings when the node starts.
     security: Security,
+    #[cfg(feature = "simulation")]
+    host: Option<Arc<dyn simulation::SimulatedHost>>,
 }
 
 impl Default for NodeBuilder {
@@ -312,6 +316,8 @@ impl Default for NodeBuilder {
             #[cfg(feature = "tls")]
             security_settings: Default::default(),
             security: Security::default(),
+            #[cfg(feature = "simulation")]
+            host: None,
         }
     }
 }

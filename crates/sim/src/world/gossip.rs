@@ -129,12 +129,12 @@ impl FakeGossip {
             if to == from
                 || only_to.is_some_and(|only| only != to)
                 || world.drops_gossip(from, to)
-                || world.loses_message(from, to)
+                || world.network.loses_message(from, to)
             {
                 continue;
             }
             let ((receiver, runtime), rumours) = (port.clone(), rumours.clone());
-            let delay = world.latency(from, to) + world.membership_lag(to);
+            let delay = world.network.delay(from, to) + world.membership_lag(to);
             world.outside.spawn(async move {
                 sleep(delay).await;
                 runtime.spawn(async move {

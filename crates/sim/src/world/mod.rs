@@ -28,26 +28,20 @@ use larder_core::{
     placement::SlotSet,
     testing::fake_records::FakeRecords,
 };
+pub(crate) use larder_harness::network::TICK;
+use larder_harness::network::{Network, NetworkSettings, number_of};
 use parking_lot::Mutex;
 use tokio::{runtime::Handle, sync::RwLock};
 
-use self::{
-    gossip::GossipPorts,
-    network::{LinkQueues, Listeners},
-    registry::FakeRegistry,
-};
+use self::{gossip::GossipPorts, registry::FakeRegistry};
 pub(crate) use self::{origin::FakeOrigin, scheduler::Scheduler};
 use crate::plan::{Fault, LEASE_TTL, NODES_MAX, Plan, PlannedFault, RETRY_TIME};
-
-/// How far each runtime advances in its turn. A message arrives in a later tick than it was sent in.
-pub(crate) const TICK: Duration = Duration::from_millis(5);
 
 pub(crate) struct World {
     pub(crate) plan: Plan,
     pub(crate) origin: FakeOrigin,
     registry: FakeRegistry,
-    listeners: Listeners,
-    link_queues: Mutex<LinkQueues>,
+    pub(crate) network: Arc<Network>,
     gossip_ports: GossipPorts,
     disks: Mutex<[FakeRecords; NODES_MAX]>,
     /// The other file on each disk.
@@ -58,7 +52,7 @@ pub(crate) struct World {
     pub(crate) requests_in_flight: [RwLock<()>; NODES_MAX],
     /// The runtime of the clients and of messages in transit, which never pauses.
     outside: Handle,
-    now_ns: AtomicU64,
+    now_ns: Arc<AtomicU64>,
     current_node: AtomicUsize,
     rng: Mutex<Rng>,
     timeline: Mutex<Vec<(Duration, Event)>>,
@@ -113,20 +107,29 @@ pub(crate) enum Event {
 
 impl World {
     fn new(plan: Plan, outside: Handle) -> Arc<Self> {
+        let mut rng = Rng::with_seed(!plan.seed);
+        let now_ns = Arc::new(AtomicU64::new(0));
+        let network_now_ns = now_ns.clone();
+        let network = Network::new(NetworkSettings {
+            latency: Duration::ZERO,
+            jitter: plan.jitter,
+            rng: rng.fork(),
+            now: Box::new(move || tick_start(&network_now_ns)),
+            outside: outside.clone(),
+        });
         Arc::new(Self {
-            rng: Mutex::new(Rng::with_seed(!plan.seed)),
+            rng: Mutex::new(rng),
             plan,
             origin: FakeOrigin::default(),
             registry: FakeRegistry::default(),
-            listeners: Listeners::default(),
-            link_queues: Mutex::default(),
+            network,
             gossip_ports: GossipPorts::default(),
             disks: Mutex::default(),
             consent_logs: Mutex::default(),
             open_nodes: Mutex::default(),
             requests_in_flight: Default::default(),
             outside,
-            now_ns: AtomicU64::new(0),
+            now_ns,
             current_node: AtomicUsize::new(0),
             timeline: Mutex::default(),
         })
@@ -138,7 +141,7 @@ impl World {
     }
 
     pub(crate) fn tick_start(&self) -> Duration {
-        Duration::from_millis(self.now_ns.load(Relaxed) / 1_000_000)
+        tick_start(&self.now_ns)
     }
 
     /// Returns the node whose turn it is.
@@ -292,7 +295,6 @@ impl fmt::Display for Event {
     }
 }
 
-/// Returns a node's number from its name or address, which both start like `n3`.
-fn number_of(name: &str) -> usize {
-    usize::from(name.as_bytes()[1] - b'0')
+fn tick_start(now_ns: &AtomicU64) -> Duration {
+    Duration::from_millis(now_ns.load(Relaxed) / 1_000_000)
 }

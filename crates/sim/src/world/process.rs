@@ -5,14 +5,14 @@ use std::{future::pending, io, sync::Arc, time::Duration};
 use futures_util::future::BoxFuture;
 use larder::{
     NodeBuilder,
-    internal::{COPY_OVERTIME_MAX, ServerPorts, ServerSetup, SettingNames},
+    internal::{COPY_OVERTIME_MAX, ServerPorts, ServerSetup, SettingNames, SimulatedHost},
 };
 use larder_cluster::Static;
 use larder_core::{
     Clock, Error, ErrorKind, Group, GroupConfig, Member, Membership, Moment, Node, group::Consistency,
     internal::OriginWrites, testing::clock::TokioClock,
 };
-use larder_peer::{grpc::PeerEndpoint, security::Security};
+use larder_peer::{grpc::{PeerEndpoint, simulation::SimulatedDialer}, security::Security};
 use parking_lot::Mutex;
 use tokio::{
     runtime::Handle,
@@ -54,7 +54,7 @@ impl Process {
     pub(super) async fn run(self) -> Result<(), Error> {
         let world = &self.world;
         let me = Member { incarnation: self.incarnation, ..self.member(self.node, self.moves) };
-        let peer_port = Mutex::new(Some(world.listen(me.address.clone())));
+        let peer_port = Mutex::new(Some(world.network.listen(me.address.clone())));
         let ports = Arc::new(HostPorts { world: world.clone(), node: self.node, peer_port });
         let node = match self.builder(me, ports.clone())?.start().await {
             Err(error) if error.kind() == ErrorKind::Draining && *self.stop.borrow() => return Ok(()),
@@ -95,7 +95,7 @@ impl Process {
             has_unjournaled_locks: false,
             setting_names: SettingNames::default(),
             is_cancelled: self.stop.clone(),
-            ports,
+            ports: ports.clone(),
         };
         let mut builder = larder::Node::builder()
             .name(me.name.clone())
@@ -106,6 +106,7 @@ impl Process {
             .min_members(world.plan.min_members)
             .join_timeout(Duration::MAX)
             .drain_timeout(DRAIN_TIMEOUT)
+            .simulated_host(ports)
             .server(setup);
         if world.plan.writes_behind() {
             builder = builder.journal(FakeJournal::mount(world, self.node));
@@ -195,6 +196,14 @@ impl HostPorts {
             port.send_replace(Some(node.peer_service()));
         }
         self.world.open_nodes.lock()[self.node] = Some((node.core().clone(), Handle::current()));
+    }
+}
+
+impl SimulatedHost for HostPorts {
+    fn dialer(&self) -> SimulatedDialer {
+        let network = self.world.network.clone();
+        let node = self.node;
+        SimulatedDialer::new(move |address, requests| network.connect(node, address, requests))
     }
 }
 

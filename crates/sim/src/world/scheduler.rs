@@ -62,6 +62,9 @@ impl Scheduler {
         while !clients.is_finished() {
             let now = world.tick_start();
             let is_due = |at| (at..at + TICK).contains(&now);
+            if world.plan.faults.iter().any(|it| is_due(it.start) || is_due(it.end)) {
+                world.update_network();
+            }
             world.plan.faults.iter().filter(|it| is_due(it.end)).for_each(|it| self.end(it.fault));
             if world.plan.faults.iter().any(|it| is_due(it.start)) {
                 (0..NODES_MAX).for_each(|node| world.note_copies(node));

@@ -30,6 +30,24 @@ use crate::{
     security::{HttpVersion, Security, connect_tcp},
 };
 
+/// What a node opens its connections with.
+#[derive(Clone, Default, Debug)]
+pub(super) struct Dialer {
+    pub(super) security: Security,
+    #[cfg(feature = "simulation")]
+    pub(super) simulated: Option<super::simulation::SimulatedDialer>,
+}
+
+impl Dialer {
+    pub(super) fn new(security: Security) -> Self {
+        Self {
+            security,
+            #[cfg(feature = "simulation")]
+            simulated: None,
+        }
+    }
+}
+
 /// Why a connection to a peer could not be opened.
 pub(super) struct DialError {
     pub(super) reason: String,
@@ -91,13 +109,13 @@ pub(super) async fn handshake(
     member: &Member,
     uri: &Uri,
     identity: &NodeIdentity,
-    security: &Security,
+    dialer: &Dialer,
 ) -> Result<(), DialError> {
     // Keep the request stream open until the peer has replied.
     let hello = convert::hello_frame(identity).encode_to_vec().into();
     let hello = stream::once(ready(hello)).chain(stream::pending());
     let task = SharedTask::default();
-    let dialled = dial(&member.address, uri, security, task.executor(), hello, ReceivedBytes::default(), || ());
+    let dialled = dial(&member.address, uri, dialer, task.executor(), hello, ReceivedBytes::default(), || ());
     task.run(async { dialled.await?.receive_hello(identity, member).await.map(drop) }).await
 }
 
@@ -110,7 +128,7 @@ pub(super) async fn handshake(
 pub(super) async fn dial<S>(
     address: &str,
     uri: &Uri,
-    security: &Security,
+    dialer: &Dialer,
     executor: SharedExecutor,
     outgoing: S,
     received: ReceivedBytes,
@@ -120,14 +138,14 @@ where
     S: stream::Stream<Item = Bytes> + Send + 'static,
 {
     #[cfg(feature = "simulation")]
-    if super::simulation::CONNECT.with_borrow(Option::is_some) {
-        let frames = super::simulation::dial(address, outgoing, received, on_accept).await?;
+    if let Some(simulated) = &dialer.simulated {
+        let frames = simulated.dial(address, outgoing, received, on_accept).await?;
         return Ok(PeerConnection { frames });
     }
     let socket = async {
         let stream = connect_tcp(address).await?;
         on_accept();
-        security.secure(stream, address, HttpVersion::Two).await
+        dialer.security.secure(stream, address, HttpVersion::Two).await
     };
     let socket = socket.await.map_err(|error| DialError {
         reason: format!("connecting failed: {error}"),

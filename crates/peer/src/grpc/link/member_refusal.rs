@@ -16,7 +16,7 @@ use tokio::{
 };
 
 use super::{
-    dial::{DialCause, DialError, handshake},
+    dial::{DialCause, DialError, Dialer, handshake},
     transport::parse_address,
 };
 use crate::{
@@ -82,15 +82,15 @@ impl GrpcTransport {
         members: &Members,
         earlier: &[MemberRefusal],
     ) -> Vec<MemberRefusal> {
-        if !self.security.has_tls() {
+        if !self.dialer.security.has_tls() {
             return Vec::new();
         }
-        let is_known_by_host = self.security.is_known_by_host(address);
+        let is_known_by_host = self.dialer.security.is_known_by_host(address);
         let mut checks = FuturesUnordered::new();
         for member in members.iter().filter(|member| member.name != *identity.name()) {
             let Ok(uri) = parse_address(&member.address) else { continue };
             checks.push(async move {
-                let reception = timeout(ACCEPTANCE_TIMEOUT, ask(member, &uri, identity, &self.security)).await;
+                let reception = timeout(ACCEPTANCE_TIMEOUT, ask(member, &uri, identity, &self.dialer)).await;
                 (&member.name, reception.unwrap_or(Reception::Unknown))
             });
         }
@@ -124,15 +124,15 @@ impl GrpcTransport {
         sleep(QUEUE_TIME).await;
         tokio::select! {
             never = self.answer_handshakes(listener) => never,
-            never = watch_files(&self.security) => never,
+            never = watch_files(&self.dialer.security) => never,
         }
     }
 
     async fn answer_handshakes(&self, listener: Option<&TcpListener>) -> ! {
         // A peer that changes over could not tell a closed plain connection from a strict member's refusal.
-        let Some(listener) = listener.filter(|_| self.security.insists_on_tls()) else { pending().await };
+        let Some(listener) = listener.filter(|_| self.dialer.security.insists_on_tls()) else { pending().await };
         let answering = accept_until(listener, HANDSHAKES_MAX, pending::<!>(), |accepted| {
-            let security = self.security.clone();
+            let security = self.dialer.security.clone();
             async move {
                 let Some((mut socket, _)) = security.accept(accepted.io, Port::Grpc).await else { return };
                 if let Err(error) = socket.shutdown().await {
@@ -160,8 +160,9 @@ async fn probe_twice(security: &Security, address: &str) -> Trust {
     }
 }
 
-async fn ask(member: &Member, uri: &Uri, identity: &NodeIdentity, security: &Security) -> Reception {
-    let Err(DialError { reason, cause }) = handshake(member, uri, identity, security).await else {
+async fn ask(member: &Member, uri: &Uri, identity: &NodeIdentity, dialer: &Dialer) -> Reception {
+    let security = &dialer.security;
+    let Err(DialError { reason, cause }) = handshake(member, uri, identity, dialer).await else {
         return Reception::Accepted;
     };
     match cause {
@@ -172,7 +173,7 @@ async fn ask(member: &Member, uri: &Uri, identity: &NodeIdentity, security: &Sec
             Trust::Mutual => Reception::Waiting,
             Trust::Lacking(reason) => Reception::Untrusted(reason),
             Trust::Unknown if security.insists_on_tls() => {
-                match handshake(member, uri, identity, &Security::default()).await {
+                match handshake(member, uri, identity, &Dialer::default()).await {
                     Ok(()) => Reception::Untrusted(PLAIN_MEMBER.to_owned()),
                     Err(_) => Reception::Unknown,
                 }

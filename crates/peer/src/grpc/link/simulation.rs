@@ -1,10 +1,6 @@
 //! Lets `larder-sim` put its own connections under the link, in place of TCP and HTTP/2. Not for use by other programs.
 
-use std::{
-    cell::{Cell, RefCell},
-    future::ready,
-    rc::Rc,
-};
+use std::{cell::Cell, fmt, future::ready, sync::Arc};
 
 use bytes::Bytes;
 use futures_util::{
@@ -21,7 +17,7 @@ use super::{
     progress::ReceivedBytes,
 };
 use crate::grpc::{
-    PeerEndpoint, limits,
+    GrpcTransport, PeerEndpoint, limits,
     wire::codec::{RawDecoder, RawEncoder, RawFrame},
 };
 
@@ -31,18 +27,70 @@ pub type ByteStream = BoxStream<'static, Bytes>;
 /// The response of a host on which no process listens at the address.
 pub const REFUSAL: &[u8] = b"refused";
 
-type SimulatedDial = dyn Fn(&str, ByteStream) -> (ByteStream, bool);
-
 thread_local! {
-    pub(super) static CONNECT: RefCell<Option<Rc<SimulatedDial>>> = const { RefCell::new(None) };
     pub(super) static COUNTS_TRANSIT: Cell<bool> = const { Cell::new(true) };
 }
 
-/// Makes this thread's links call `connect`, which takes an address and the requests, and returns the responses and
-/// whether the host can be reached. `counts_transit` says whether time in transit counts against a deadline (P8).
-pub fn enter(connect: impl Fn(&str, ByteStream) -> (ByteStream, bool) + 'static, counts_transit: bool) {
-    CONNECT.set(Some(Rc::new(connect)));
-    COUNTS_TRANSIT.set(counts_transit);
+/// Switches off, on this thread, the rule that time in transit counts against a deadline (P8).
+pub fn ignore_transit() {
+    COUNTS_TRANSIT.set(false);
+}
+
+/// A connection that a node has begun to open.
+pub struct SimulatedConnection {
+    /// The bytes that come back.
+    pub responses: ByteStream,
+    /// Whether the host at the address answers at all.
+    pub is_reachable: bool,
+}
+
+type Connect = dyn Fn(&str, ByteStream) -> SimulatedConnection + Send + Sync;
+
+/// Opens the connections of one node.
+#[derive(Clone)]
+pub struct SimulatedDialer(Arc<Connect>);
+
+impl SimulatedDialer {
+    /// `connect` takes an address and the requests.
+    pub fn new(connect: impl Fn(&str, ByteStream) -> SimulatedConnection + Send + Sync + 'static) -> Self {
+        Self(Arc::new(connect))
+    }
+
+    pub(super) async fn dial(
+        &self,
+        address: &str,
+        frames: impl Stream<Item = Bytes> + Send + 'static,
+        received: ReceivedBytes,
+        on_accept: impl FnOnce(),
+    ) -> Result<Streaming<RawFrame>, DialError> {
+        let requests = Body::new(EncodeBody::new_client(RawEncoder, frames.map(Ok), None, None));
+        let SimulatedConnection { mut responses, is_reachable } = (self.0)(address, to_bytes(requests));
+        if is_reachable {
+            on_accept();
+        }
+        let first = responses.next().await;
+        if first.as_deref() == Some(REFUSAL) {
+            return Err(DialError { reason: "the connection was refused".to_owned(), cause: DialCause::Down });
+        }
+        let responses = stream::iter(first).chain(responses).inspect(move |bytes| received.add(bytes.len()));
+        let responses = to_body(responses.boxed());
+        Ok(Streaming::new_response(RawDecoder, responses, StatusCode::OK, None, Some(limits::RESPONSE_FRAME_LEN_MAX)))
+    }
+}
+
+impl fmt::Debug for SimulatedDialer {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("SimulatedDialer").finish_non_exhaustive()
+    }
+}
+
+impl GrpcTransport {
+    /// Makes the transport connect through `dialer`.
+    #[must_use]
+    pub fn simulated(mut self, dialer: SimulatedDialer) -> Self {
+        self.dialer.simulated = Some(dialer);
+        self
+    }
 }
 
 /// Returns the responses to a connection's requests, which are served while the responses are polled.
@@ -54,27 +102,6 @@ pub fn serve(endpoint: PeerEndpoint, requests: ByteStream) -> ByteStream {
         to_bytes(response.into_body())
     };
     responses.flatten_stream().boxed()
-}
-
-pub(super) async fn dial(
-    address: &str,
-    frames: impl Stream<Item = Bytes> + Send + 'static,
-    received: ReceivedBytes,
-    on_accept: impl FnOnce(),
-) -> Result<Streaming<RawFrame>, DialError> {
-    let requests = Body::new(EncodeBody::new_client(RawEncoder, frames.map(Ok), None, None));
-    let responses = CONNECT.with_borrow(Clone::clone).map(|connect| connect(address, to_bytes(requests)));
-    let (mut responses, is_accepted) = responses.unwrap_or_else(|| (stream::empty().boxed(), false));
-    if is_accepted {
-        on_accept();
-    }
-    let first = responses.next().await;
-    if first.as_deref() == Some(REFUSAL) {
-        return Err(DialError { reason: "the connection was refused".to_owned(), cause: DialCause::Down });
-    }
-    let responses = stream::iter(first).chain(responses).inspect(move |bytes| received.add(bytes.len()));
-    let responses = to_body(responses.boxed());
-    Ok(Streaming::new_response(RawDecoder, responses, StatusCode::OK, None, Some(limits::RESPONSE_FRAME_LEN_MAX)))
 }
 
 fn to_body(bytes: ByteStream) -> Body {

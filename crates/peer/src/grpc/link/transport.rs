@@ -27,7 +27,7 @@ use tokio::{
 };
 
 use super::{
-    dial::{DialCause, DialError, handshake},
+    dial::{DialCause, DialError, Dialer, handshake},
     lane::{
         Lane, LinkReports, frame_builder,
         pending::{RequestKind, check_not_shutting_down},
@@ -58,7 +58,7 @@ use crate::{
 #[derive(Default, Debug)]
 pub struct GrpcTransport {
     identity: OnceLock<Arc<NodeIdentity>>,
-    pub(super) security: Security,
+    pub(super) dialer: Dialer,
 }
 
 impl GrpcTransport {
@@ -71,7 +71,7 @@ impl GrpcTransport {
     /// Like [`new`](Self::new), but calls use TLS if `security` has a certificate.
     #[must_use]
     pub fn with_security(security: Security) -> Self {
-        Self { identity: OnceLock::new(), security }
+        Self { identity: OnceLock::new(), dialer: Dialer::new(security) }
     }
 
     /// Connects to `member` as the node `identity`, exchanges handshakes and disconnects. A node can call itself, to
@@ -85,7 +85,7 @@ impl GrpcTransport {
     #[doc(hidden)]
     pub async fn check_member(&self, identity: &NodeIdentity, member: &Member) -> Result<(), Error> {
         let uri = parse_address(&member.address)?;
-        let outcome = timeout(CONNECT_TIMEOUT, handshake(member, &uri, identity, &self.security)).await;
+        let outcome = timeout(CONNECT_TIMEOUT, handshake(member, &uri, identity, &self.dialer)).await;
         let outcome = outcome.unwrap_or_else(|_| Err(format!("there was no answer within {CONNECT_TIMEOUT:?}").into()));
         outcome.map_err(|DialError { reason, cause }| {
             Error::new(
@@ -111,11 +111,11 @@ impl Transport for GrpcTransport {
     }
 
     fn greet(&self, member: &Member) -> BoxFuture<'static, ()> {
-        let (identity, member, security) = (self.identity.get().cloned(), member.clone(), self.security.clone());
+        let (identity, member, dialer) = (self.identity.get().cloned(), member.clone(), self.dialer.clone());
         Box::pin(async move {
             let (Some(identity), Ok(uri)) = (identity, parse_address(&member.address)) else { return };
             let address = &member.address;
-            match timeout(CONNECT_TIMEOUT, handshake(&member, &uri, &identity, &security)).await {
+            match timeout(CONNECT_TIMEOUT, handshake(&member, &uri, &identity, &dialer)).await {
                 Ok(Ok(())) => {}
                 Ok(Err(DialError { reason, .. })) => {
                     tracing::debug!(%address, reason, "the handshake with a member failed");
@@ -135,7 +135,7 @@ impl Transport for GrpcTransport {
         let uri = parse_address(&member.address)?;
         let reports = Arc::default();
         let lane = |number, reports| {
-            Lane::new(member.clone(), uri.clone(), identity.clone(), self.security.clone(), reports, number)
+            Lane::new(member.clone(), uri.clone(), identity.clone(), self.dialer.clone(), reports, number)
         };
         Ok(Arc::new(GrpcLink {
             lanes: std::array::from_fn(|number| lane(number, Arc::clone(&reports))),
@@ -146,7 +146,7 @@ impl Transport for GrpcTransport {
             client_api: ClientApi {
                 address: member.address.to_string(),
                 uri: uri.clone(),
-                security: self.security.clone(),
+                security: self.dialer.security.clone(),
             },
         }))
     }

@@ -26,7 +26,7 @@ use larder_core::{
 };
 use larder_peer::grpc::{
     PeerEndpoint,
-    simulation::{self, ByteStream, REFUSAL},
+    simulation::{self, ByteStream, REFUSAL, SimulatedConnection, SimulatedDialer},
 };
 use tokio::{
     sync::mpsc,
@@ -98,15 +98,17 @@ fn slow_link(bytes_per_second: usize, value_len: usize) -> (Arc<dyn PeerClient>,
         PeerEndpoint::new(Arc::new(LargeValues(vec![7; value_len].into())), standing("b", WALL_MS), Default::default());
     let faults = Arc::new(Faults::default());
     let switches = faults.clone();
-    let connect = move |_: &str, requests| {
+    let connect = move |requests| {
         if faults.is_port_closed.load(Relaxed) {
             return stream::iter([REFUSAL.into()]).boxed();
         }
         let responses = simulation::serve(endpoint.clone(), throttled(requests, bytes_per_second, faults.clone()));
         throttled(responses, bytes_per_second, faults.clone())
     };
-    simulation::enter(move |address, requests| (connect(address, requests), true), false);
-    (transport().link(&Member::new("b", "b:1")).unwrap(), switches)
+    simulation::ignore_transit();
+    let dialer =
+        SimulatedDialer::new(move |_, requests| SimulatedConnection { responses: connect(requests), is_reachable: true });
+    (transport().simulated(dialer).link(&Member::new("b", "b:1")).unwrap(), switches)
 }
 
 fn in_a_minute() -> Instant {

@@ -145,7 +145,7 @@ impl Exceptions<'_> {
     }
 
     pub(super) fn healthy_latency(&self) -> Duration {
-        self.world.plan.jitter + 2 * TICK + self.world.longest_transmission()
+        self.world.plan.jitter + 2 * TICK + self.world.network.longest_transmission()
     }
 
     /// Returns the time in which a new cluster may not serve yet. With `min_members` it waits as for a takeover (Q2).

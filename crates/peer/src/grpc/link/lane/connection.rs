@@ -75,7 +75,7 @@ impl Lane {
     ) -> Result<PeerConnection, DialError> {
         let outgoing = FrameStream::new(self.clone(), executor.clone());
         let mut connection =
-            dial(&self.member.address, &self.uri, &self.security, executor, outgoing, self.received.clone(), on_accept)
+            dial(&self.member.address, &self.uri, &self.dialer, executor, outgoing, self.received.clone(), on_accept)
                 .await?;
         let responder_time = connection.receive_hello(&self.identity, &self.member).await?;
         self.responder_clock.reset();

@@ -39,14 +39,13 @@ use self::{
     inbox::{Inbox, LanePhase, Wakeups},
     pending::{Completion, LinkFailure, PendingRequest, PendingRequests, RequestKind},
 };
-use super::{progress::ReceivedBytes, transit::ResponderClock};
+use super::{dial::Dialer, progress::ReceivedBytes, transit::ResponderClock};
 use crate::{
     grpc::{
         limits,
         proto::{Answer, Frame},
         wire::{chunks, codec::RawFrame, convert, fast_path::ResponseFrame},
     },
-    security::Security,
 };
 
 /// The number of requests encoded before the table lock is offered to other threads.
@@ -71,7 +70,7 @@ pub(super) struct Lane {
     member: Member,
     uri: Uri,
     identity: Arc<NodeIdentity>,
-    security: Security,
+    dialer: Dialer,
     reports: Arc<LinkReports>,
     responder_clock: ResponderClock,
     pub(super) received: ReceivedBytes,
@@ -134,7 +133,7 @@ impl Lane {
         member: Member,
         uri: Uri,
         identity: Arc<NodeIdentity>,
-        security: Security,
+        dialer: Dialer,
         reports: Arc<LinkReports>,
         number: usize,
     ) -> Arc<Self> {
@@ -144,7 +143,7 @@ impl Lane {
             member,
             uri,
             identity,
-            security,
+            dialer,
             reports,
             responder_clock: ResponderClock::default(),
             received: ReceivedBytes::default(),

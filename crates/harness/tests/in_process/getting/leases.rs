@@ -1,0 +1,249 @@
+//! Tests of hot copies: when leases are granted, and that a write is acknowledged only after every copy is revoked or
+//! expired (L1, L2, P2, P4, G6).
+
+use larder_core::{MemberState, Outcome, Value, peer::Condition, store::Tier};
+use tokio::time::{Instant, sleep};
+
+use crate::*;
+
+const LEASE: Duration = Duration::from_secs(1);
+
+fn leases_granted(cluster: &Cluster, index: usize) -> u64 {
+    cluster.groups[index].stats().leases.sum()
+}
+
+/// Starts three serving nodes without an origin, and waits out any leases from before the start.
+pub(super) async fn cluster_without_origin() -> Cluster {
+    let cluster = Cluster::of(4).joining(3).start().await;
+    sleep(LEASE).await;
+    cluster
+}
+
+#[tokio::test(start_paused = true)]
+async fn hot_key_is_served_locally_until_its_lease_expires() {
+    let cluster = cluster_without_origin().await;
+    let key = cluster.key_owned_by(0);
+    cluster.put(0, &key, "v").await.unwrap();
+    assert!(!is_hot(&cluster.get(1, &key).await.unwrap()), "one get does not make a key hot");
+    make_hot(&cluster, &key, &[1]).await;
+    let requests = || cluster.groups[0].stats().server_requests.of(Protocol::Grpc).sum();
+    let requests_before = requests();
+    for _ in 0..GETS_UNTIL_HOT {
+        assert_eq!(text(&cluster.get(1, &key).await.unwrap()), "v");
+    }
+    assert_eq!(requests(), requests_before);
+    sleep(LEASE).await;
+    assert!(!is_hot(&cluster.get(1, &key).await.unwrap()));
+    assert_eq!(requests(), requests_before + 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn zero_hot_lease_disables_hot_copies() {
+    let cluster =
+        cluster_with_joiner(3, false, &GroupConfig { hot_lease: Duration::ZERO, ..GroupConfig::default() }).await;
+    let key = cluster.key_owned_by(0);
+    cluster.put(0, &key, "v").await.unwrap();
+    for _ in 0..10 * GETS_UNTIL_HOT {
+        assert!(!is_hot(&cluster.get(1, &key).await.unwrap()));
+    }
+    assert_eq!(leases_granted(&cluster, 0), 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn hot_copy_never_outlives_the_ttl() {
+    let cluster = cluster_without_origin().await;
+    let key = cluster.key_owned_by(0);
+    let ttl = Some(LEASE / 4);
+    cluster.groups[0].put(&key, Value::from("v"), ttl, Condition::Always, TIMEOUT).await.unwrap();
+    make_hot(&cluster, &key, &[1]).await;
+    sleep(LEASE / 4).await;
+    assert_eq!(cluster.get(1, &key).await.unwrap().value, None);
+}
+
+/// Hot copies are revoked before a write is acknowledged, so even an immediate read sees it (P4).
+#[tokio::test(start_paused = true)]
+async fn acknowledged_write_is_visible_on_every_node() {
+    let cluster = cluster_without_origin().await;
+    let key = cluster.key_owned_by(0);
+    cluster.put(0, &key, "old").await.unwrap();
+    for (writer, value) in [(0, "one"), (1, "two"), (2, "three")] {
+        make_hot(&cluster, &key, &[1, 2]).await;
+        let start = Instant::now();
+        cluster.put(writer, &key, value).await.unwrap();
+        assert!(start.elapsed() < LEASE / 2, "copies are revoked, not waited for");
+        cluster.assert_read(0..3, &key, value).await;
+    }
+    make_hot(&cluster, &key, &[1, 2]).await;
+    cluster.groups[1].delete(&key, Condition::Always, TIMEOUT).await.unwrap();
+    for index in 0..3 {
+        assert_eq!(cluster.get(index, &key).await.unwrap().value, None);
+    }
+}
+
+/// If a lease cannot be revoked, the owner waits until it expires (L2).
+#[tokio::test(start_paused = true)]
+async fn write_waits_out_the_lease_of_an_unreachable_holder() {
+    let cluster = cluster_without_origin().await;
+    let key = cluster.key_owned_by(0);
+    cluster.put(0, &key, "old").await.unwrap();
+    make_hot(&cluster, &key, &[1]).await;
+    cluster.hold(1);
+    let start = Instant::now();
+    cluster.put(2, &key, "new").await.unwrap();
+    let waited = start.elapsed();
+    assert!(waited > LEASE / 2 && waited <= LEASE + Duration::from_millis(5), "{waited:?}");
+    // The holder's copy has expired by now.
+    cluster.release(1);
+    assert_eq!(text(&cluster.get(1, &key).await.unwrap()), "new");
+}
+
+#[tokio::test(start_paused = true)]
+async fn write_waits_out_the_lease_of_a_departed_holder() {
+    let cluster = cluster_without_origin().await;
+    let key = cluster.key_owned_by(0);
+    cluster.put(0, &key, "old").await.unwrap();
+    make_hot(&cluster, &key, &[1]).await;
+    cluster.set_views(&[0, 2, 3], &[0, 2, 3]);
+    let owner = cluster.owner(&key);
+    assert_eq!(owner, 0);
+    let start = Instant::now();
+    cluster.put(0, &key, "new").await.unwrap();
+    let waited = start.elapsed();
+    assert!(waited > LEASE / 2 && waited <= LEASE, "{waited:?}");
+}
+
+/// Revocation detaches the pending request, so a copy leased before a write is not cached after it (P4, G6).
+#[tokio::test(start_paused = true)]
+async fn hot_copy_revoked_in_transit_is_not_cached() {
+    let cluster = cluster_without_origin().await;
+    let key = cluster.key_owned_by(0);
+    cluster.put(0, &key, "old").await.unwrap();
+    // Make the key hot through node 2, so that the first response to node 1 carries a lease.
+    make_hot(&cluster, &key, &[2]).await;
+    let leases_before = leases_granted(&cluster, 0);
+    cluster.network.hold_responses("n0");
+    let early = cluster.spawn_get(1, &key);
+    run_ready_tasks().await;
+    assert_eq!(leases_granted(&cluster, 0), leases_before + 1, "the response carries a lease");
+    cluster.spawn_put(0, &key, "new").await.unwrap().unwrap();
+    cluster.network.release_responses("n0");
+    assert_eq!(text(&early.await.unwrap().unwrap()), "old", "the get started before the write");
+    assert_eq!(cluster.groups[1].store_stats().hot.items, 0);
+    assert_eq!(text(&cluster.get(1, &key).await.unwrap()), "new");
+}
+
+/// The holder counts a lease from its request and the owner from its response, so the copy always expires first (L1).
+#[tokio::test(start_paused = true)]
+async fn holder_counts_its_lease_from_when_it_sent_the_request() {
+    let cluster = cluster_without_origin().await;
+    let key = cluster.key_owned_by(0);
+    cluster.put(0, &key, "v").await.unwrap();
+    make_hot(&cluster, &key, &[2]).await;
+    cluster.network.hold_responses("n0");
+    let early = cluster.spawn_get(1, &key);
+    run_ready_tasks().await;
+    sleep(LEASE.mul_f64(0.9)).await;
+    cluster.network.release_responses("n0");
+    early.await.unwrap().unwrap();
+    assert!(is_hot(&cluster.get(1, &key).await.unwrap()), "the lease is valid");
+    sleep(LEASE.mul_f64(0.2)).await;
+    assert!(!is_hot(&cluster.get(1, &key).await.unwrap()), "the owner may have written the key since");
+}
+
+/// The previous owner reports its outstanding leases with the release, and the new owner waits them out (C2).
+#[tokio::test(start_paused = true)]
+async fn new_owner_waits_out_the_previous_owners_leases() {
+    let cluster = cluster_without_origin().await;
+    let target = placement_among(4);
+    let key = target.key_owned_by(3);
+    let (old, requester) = (cluster.owner(&key), (cluster.owner(&key) + 1) % 3);
+    cluster.put(old, &key, "old").await.unwrap();
+    make_hot(&cluster, &key, &[requester]).await;
+    cluster.settle_with_states(&[]).await;
+    assert_eq!(cluster.owner(&key), 3);
+    assert!(is_hot(&cluster.get(requester, &key).await.unwrap()), "the lease is still valid");
+    cluster.put(3, &key, "new").await.unwrap();
+    cluster.assert_read(0..4, &key, "new").await;
+}
+
+/// After a start, writes wait for one `hot_lease` because the previous incarnation may have granted leases (C4).
+#[tokio::test(start_paused = true)]
+async fn first_write_after_startup_waits_for_one_lease() {
+    let cluster = Cluster::of(4).joining(3).start().await;
+    let start = Instant::now();
+    let key = cluster.key_owned_by(0);
+    cluster.put(0, &key, "v").await.unwrap();
+    assert!(start.elapsed() > LEASE / 2 && start.elapsed() <= LEASE, "{:?}", start.elapsed());
+    let start = Instant::now();
+    cluster.put(0, &key, "w").await.unwrap();
+    assert_eq!(start.elapsed(), Duration::ZERO, "only the first write waits");
+}
+
+/// The owner restarts and its slot then moves. Its old leases must be waited out whether or not it served the slot
+/// after the restart (C4).
+#[tokio::test(start_paused = true)]
+async fn new_owner_waits_out_leases_from_before_the_previous_owners_restart() {
+    for has_served in [true, false] {
+        let cluster = cluster_without_origin().await;
+        let key = cluster.key_owned_by(0);
+        let requester = cluster.third_node(&key);
+        cluster.put(0, &key, "old").await.unwrap();
+        make_hot(&cluster, &key, &[requester]).await;
+        let drained = cluster.members_with(&[(0, MemberState::Draining), (3, MemberState::Joining)]);
+        let first_view = if has_served { cluster.nodes[0].view().members().clone() } else { drained.clone() };
+        let restarted = cluster.restart(0, first_view);
+        sleep(LEASE / 10).await;
+        cluster.nodes[1..].iter().chain([&restarted]).for_each(|node| node.change_view(drained.clone()).unwrap());
+        cluster.put(requester, &key, "new").await.unwrap();
+        assert_eq!(text(&cluster.get(requester, &key).await.unwrap()), "new", "{has_served}");
+    }
+}
+
+/// Hot copies use at most an eighth of the capacity.
+#[tokio::test(start_paused = true)]
+async fn hot_copies_leave_room_for_owned_entries() {
+    let config = GroupConfig { capacity_bytes: 1 << 20, ..GroupConfig::default() };
+    let cluster = Cluster::of(3).joining(2).config(&config).start().await;
+    sleep(LEASE).await;
+    let keys: Vec<String> = (0..400).map(|n| format!("k{n}")).filter(|key| cluster.owner(key) == 0).take(100).collect();
+    for key in &keys {
+        cluster.put(0, key, &"v".repeat(4_000)).await.unwrap();
+    }
+    for _ in 0..GETS_UNTIL_HOT {
+        for key in &keys {
+            cluster.get(1, key).await.unwrap();
+        }
+    }
+    let hot = cluster.groups[1].store_stats().hot;
+    assert!(hot.items > 10 && hot.bytes <= config.capacity_bytes / 8, "{hot:?}");
+}
+
+/// The old value must be handed off even while a write is pending, because it is the only copy and the write may fail.
+#[tokio::test(start_paused = true)]
+async fn key_with_a_pending_write_stays_readable_while_its_owner_drains() {
+    let cluster = cluster_without_origin().await;
+    let keys: Vec<String> =
+        (0..1_000).map(|n| format!("k{n}")).filter(|key| cluster.owner(key) == 0).take(20).collect();
+    for key in &keys {
+        cluster.put(0, key, "old").await.unwrap();
+        make_hot(&cluster, key, &[1, 2]).await;
+    }
+    cluster.set_states(&[(0, MemberState::Draining)]);
+    let owner = |key: &str| cluster.owner(key);
+    // These writes block until the previous owner's leases expire.
+    let writes: Vec<_> = keys.iter().map(|key| cluster.spawn_put(owner(key), key, "new")).collect();
+    cluster.nodes[0].handed_over().await;
+    cluster.block(0);
+    let remaining = cluster.members_with(&[]).iter().skip(1).cloned().collect::<Vec<_>>();
+    cluster.nodes[1..].iter().for_each(|node| node.change_view(Members::new(remaining.clone()).unwrap()).unwrap());
+    assert!(writes.iter().all(|write| !write.is_finished()), "the writes are still blocked");
+    for key in &keys {
+        assert_eq!(text(&cluster.get(owner(key), key).await.unwrap()), "old", "{key}");
+    }
+    for write in writes {
+        write.await.unwrap().unwrap();
+    }
+    for key in &keys {
+        assert_eq!(text(&cluster.get(owner(key), key).await.unwrap()), "new", "{key}");
+    }
+}

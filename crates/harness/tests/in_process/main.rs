@@ -1,0 +1,25 @@
+//! Tests of whole clusters in one process. CONTRIBUTING.md explains how to write one.
+
+#![expect(clippy::unwrap_used, clippy::expect_used, reason = "test helpers fail the test by panicking")]
+
+mod coincidences;
+mod copies;
+mod default_ttl;
+mod edit_batches;
+mod events;
+mod getting;
+mod gossip;
+mod insight;
+mod lifetimes;
+mod lock_crashes;
+mod locks;
+mod moving;
+mod recovery;
+mod replicated;
+mod settings;
+mod strong;
+mod support;
+mod traces;
+mod writing;
+
+use support::*;

@@ -1,0 +1,14 @@
+//! Puts, deletes, edits and invalidations.
+
+pub(crate) mod behind;
+mod changes;
+pub(crate) mod corrected_clocks;
+mod down_members;
+mod edits;
+pub(crate) mod marks;
+mod read_back;
+mod repeated_invalidations;
+mod spellings;
+mod write_through;
+mod writes;
+pub(crate) mod writes_across_views;
