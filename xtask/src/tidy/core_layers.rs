@@ -38,7 +38,7 @@ const GROUP_LAYERS: &[&[&str]] = &[
     &["moves"],
     &["copies", "insight"],
     &["merge", "write_state"],
-    &["reunion"],
+    &["healer"],
     &["admission"],
     &["hot", "issuer"],
     &["parts"],

@@ -48,7 +48,7 @@ struct MemberRecord {
     /// When it left the view, and the link over which slots can still be claimed from it.
     departure: Option<(Moment, Arc<Peer>)>,
     /// Set if it was already serving when it entered the view, and so may come from the other side of a partition.
-    reunion: Option<ReturnRecord>,
+    last_return: Option<ReturnRecord>,
     /// Whether it has just joined or started serving, and must be asked which slots it served (W5).
     is_newcomer: bool,
     /// Whether this node must still ask it which slots it served, because it did not respond or joined first.
@@ -144,7 +144,7 @@ impl MemberRecord {
                 presence: None,
                 marks_fetched_at: None,
                 departure: None,
-                reunion: None,
+                last_return: None,
                 is_newcomer: false,
                 is_unreconciled: false,
                 overlap: None,
@@ -165,7 +165,7 @@ impl KnownMembers {
         let is_full = records.values().filter(|record| record.presence.is_some()).count() > HISTORY_MAX;
         update_all_members(&mut records, |name, record| {
             record.is_notified = false;
-            record.reunion.take_if(|reunion| now.since(reunion.at) >= REPORT_TTL);
+            record.last_return.take_if(|last_return| now.since(last_return.at) >= REPORT_TTL);
             record.presence.take_if(|presence| is_full && presence.since.is_none());
             record.taken.take_if(|_| is_full && record.presence.is_none());
             if members.position(name).is_none() {
@@ -201,7 +201,7 @@ impl KnownMembers {
                 if takes_keys && !is_reconciled {
                     joined.unreconciled.push(member.name.clone());
                     if status == ServingStatus::AlreadyServing {
-                        record.reunion = Some(ReturnRecord { at: now, has_served: was_removed.then_some(true) });
+                        record.last_return = Some(ReturnRecord { at: now, has_served: was_removed.then_some(true) });
                     }
                 }
             }
@@ -373,18 +373,18 @@ impl KnownMembers {
                 |report: OverlapReport| report.has_served && report.incarnation == incarnation && !is_member;
             let has_served = served_our_slots || record.overlap.is_some_and(is_pending);
             let is_first = record.overlap.replace(OverlapReport { incarnation, has_served }).is_none();
-            if let Some(reunion) = &mut record.reunion
-                && (has_served || is_first && reunion.has_served.is_none())
+            if let Some(last_return) = &mut record.last_return
+                && (has_served || is_first && last_return.has_served.is_none())
             {
-                reunion.has_served = Some(has_served);
+                last_return.has_served = Some(has_served);
             }
         });
     }
 
     /// Records that `name` has reported slots that this node holds too.
     pub(crate) fn record_overlap(&self, name: &str) {
-        if let Some(MemberRecord { reunion: Some(reunion), .. }) = self.0.lock().get_mut(name) {
-            reunion.has_served = Some(true);
+        if let Some(MemberRecord { last_return: Some(last_return), .. }) = self.0.lock().get_mut(name) {
+            last_return.has_served = Some(true);
         }
     }
 
@@ -413,8 +413,9 @@ impl KnownMembers {
 
     /// Returns whether a member was recently serving on the other side of a partition.
     pub(super) fn was_partitioned(&self, name: &str, now: Moment) -> bool {
-        let reunion = self.0.lock().get(name).and_then(|record| record.reunion);
-        reunion.is_some_and(|reunion| reunion.has_served != Some(false) && now.since(reunion.at) < REPORT_TTL)
+        let last_return = self.0.lock().get(name).and_then(|record| record.last_return);
+        last_return
+            .is_some_and(|last_return| last_return.has_served != Some(false) && now.since(last_return.at) < REPORT_TTL)
     }
 
     /// Returns why the last claim sent to `name` failed, if it did.

@@ -16,7 +16,7 @@ mod roll_call;
 mod runs;
 mod tenures;
 pub mod view;
-mod witness;
+mod voter;
 
 use std::{
     collections::HashMap,
@@ -42,7 +42,7 @@ pub(crate) use self::{
     peer::STOP_NOTICE_TTL,
     runs::EndedRun,
     view::{KeyRoute, no_owner_error},
-    witness::{LastVouch, NodeRun},
+    voter::{LastVouch, NodeRun},
 };
 pub use self::{
     consent_log::CONSENT_LOG_LEN_MAX,
@@ -56,7 +56,7 @@ pub use self::{
 };
 use self::{
     contact::PeerContact, failover::Failover, known_members::KnownMembers, quorum::warn_of_two_quorums, runs::RunLog,
-    witness::QuorumWitness,
+    voter::QuorumVoter,
 };
 use crate::{
     Clock, Error, ErrorKind, Member, MemberState, Members, Moment, NodeIdentity, Transport, Version,
@@ -122,7 +122,7 @@ pub(crate) struct Cluster {
     /// Tracks when a peer last responded, to detect that this node was paused.
     contact: Arc<PeerContact>,
     min_members: usize,
-    witness: QuorumWitness,
+    voter: QuorumVoter,
     in_touch_at: Mutex<Option<Moment>>,
     replaced_at: Mutex<Option<Moment>>,
     /// Whether this node has tried for a while to get a quorum. Until then, requests wait for one.
@@ -172,7 +172,7 @@ impl Cluster {
             non_member_links: Mutex::default(),
             contact,
             min_members,
-            witness: QuorumWitness::new(now),
+            voter: QuorumVoter::new(now),
             in_touch_at: Mutex::default(),
             replaced_at: Mutex::default(),
             is_isolated: AtomicBool::new(false),

@@ -3,7 +3,7 @@
 
 use std::{sync::atomic::Ordering, time::Duration};
 
-use super::{Cluster, QUORUM_TTL, View, stopped_error, witness::QuorumWitness};
+use super::{Cluster, QUORUM_TTL, View, stopped_error, voter::QuorumVoter};
 use crate::{Error, ErrorKind, Moment};
 
 impl Cluster {
@@ -106,8 +106,8 @@ impl Cluster {
         *self.replaced_at.lock() = Some(self.now());
     }
 
-    pub(crate) fn witness(&self) -> &QuorumWitness {
-        &self.witness
+    pub(crate) fn voter(&self) -> &QuorumVoter {
+        &self.voter
     }
 }
 

@@ -65,7 +65,7 @@
 //! | `RequestCounters`, `CurveCounters`, `GroupSpans` | `insight/` | reports for operators |
 //! | `GroupMoves` | `moves/` | the entries that follow a slot to its new owner |
 //! | `GroupCopies` | `copies/` | a second copy of each value, in a group without an origin |
-//! | `SplitMerger`, `Reunion` | `merge.rs`, `reunion.rs` | the values of slots that two nodes have served at once |
+//! | `SplitMerger`, `SplitHealer` | `merge.rs`, `healer.rs` | the values of slots that two nodes have served at once |
 //! | `WriteState` | `write_state/` | inherited guards, idempotency results and uncacheable keys |
 //! | `GroupAdmission`, `LoadCompleter` | `admission/` | whether this node may answer for a slot |
 //! | `HotCopies` | `hot/` | leases on popular keys, and their revocation |
@@ -100,6 +100,7 @@ mod fill;
 mod fingerprint;
 mod flush;
 mod handle;
+mod healer;
 mod host;
 mod hot;
 mod insight;
@@ -114,7 +115,6 @@ mod origin_calls;
 mod parts;
 mod read;
 pub(crate) mod registry;
-mod reunion;
 pub(crate) mod scan;
 #[cfg(test)]
 mod tests;

@@ -7,6 +7,7 @@ use super::{
     cache::LocalCache,
     config::GroupConfig,
     copies::GroupCopies,
+    healer::SplitHealer,
     host::{GroupHost, NodeHandle},
     hot::HotCopies,
     insight::{CurveCounters, GroupSpans, RequestCounters},
@@ -17,7 +18,6 @@ use super::{
     merge::SplitMerger,
     moves::GroupMoves,
     origin_calls::OriginCalls,
-    reunion::Reunion,
     write_state::WriteState,
 };
 use crate::{
@@ -60,7 +60,7 @@ pub(super) struct GroupParts {
     pub(super) moves: Arc<GroupMoves>,
     /// `None` unless two sides of a split can have values that exist nowhere else.
     pub(super) merger: Option<SplitMerger>,
-    pub(super) reunion: Option<Reunion>,
+    pub(super) healer: Option<SplitHealer>,
     pub(super) write_state: Arc<WriteState>,
     pub(super) admission: Arc<GroupAdmission>,
     pub(super) completer: Arc<LoadCompleter>,
@@ -119,7 +119,7 @@ impl GroupParts {
             issuer: Arc::new(TicketIssuer::new(host, &cache, &marks, &moves, &admission)),
             spans: Arc::new(GroupSpans::new(host, &cache)),
             curve: Arc::new(CurveCounters::new(&cache)),
-            reunion: Reunion::new(host, &cache, &journal, &marks, &moves),
+            healer: SplitHealer::new(host, &cache, &journal, &marks, &moves),
             merger: SplitMerger::new(host, &cache, &marks, copies.clone(), &moves),
             counters: Arc::new(RequestCounters::new(&cache, &origin)),
             cache,

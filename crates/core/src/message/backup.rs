@@ -167,8 +167,8 @@ pub struct FoundCopies {
     pub in_own_store: SlotSet,
     /// The latest announcements that it has heard.
     pub announced: Vec<AnnouncedLabel>,
-    /// For how long it has been a witness, if it is one (K3).
-    pub witness_for: Option<Duration>,
+    /// For how long it has kept every announced label, if it covers any copy (K3).
+    pub covered_for: Option<Duration>,
 }
 
 /// The reply to a [`BackupOp`].

@@ -19,13 +19,13 @@ impl Node {
         let cluster = &self.0.cluster;
         // The time tells two logs apart even if a program gives each run the same incarnation.
         let new_id = (u64::from(cluster.identity().incarnation()) << 32) ^ cluster.clock().wall_ms();
-        let log = cluster.witness().open_log(|| ConsentLog::new(cluster.name(), stored, new_id));
+        let log = cluster.voter().open_log(|| ConsentLog::new(cluster.name(), stored, new_id));
         async move { log.keep_saved(store).await }
     }
 
     /// Returns why this node can neither save nor remove its consent log.
     #[must_use]
     pub fn consent_log_failure(&self) -> Option<String> {
-        self.0.cluster.witness().log_failure()
+        self.0.cluster.voter().log_failure()
     }
 }

@@ -34,7 +34,7 @@ pub(super) struct JournalHistory {
     /// which this node has all records. If it leaves after that, it hands its records over.
     unseen_members: Mutex<BTreeSet<Arc<str>>>,
     /// Whether one of them has handed slots to this node, which shows that the cluster has gone on since.
-    has_witness: AtomicBool,
+    has_known_releaser: AtomicBool,
     /// Whether this run has yet to have the records of all its slots.
     is_joiner: AtomicBool,
     /// Departed members that were removed from the journal's member list, but whose replicas a peer may still rely on
@@ -51,7 +51,7 @@ impl JournalHistory {
             startup_floor: records.floor(),
             unchecked: records.unchecked_groups().map(Mutex::new),
             unseen_members: Mutex::new(records.members().into_iter().flatten().collect()),
-            has_witness: AtomicBool::new(false),
+            has_known_releaser: AtomicBool::new(false),
             is_joiner: AtomicBool::new(true),
             departed: Mutex::default(),
             records,
@@ -75,12 +75,12 @@ impl JournalHistory {
         self.is_joiner.load(Ordering::Relaxed)
     }
 
-    pub(super) fn note_witness(&self) {
-        self.has_witness.store(true, Ordering::Relaxed);
+    pub(super) fn note_known_releaser(&self) {
+        self.has_known_releaser.store(true, Ordering::Relaxed);
     }
 
-    pub(super) fn has_witness(&self) -> bool {
-        self.has_witness.load(Ordering::Relaxed)
+    pub(super) fn has_known_releaser(&self) -> bool {
+        self.has_known_releaser.load(Ordering::Relaxed)
     }
 
     /// Returns the members that the journal no longer lists, but that a peer may still rely on.
@@ -146,6 +146,6 @@ impl JournalHistory {
     /// every group has all its records.
     pub(super) fn mark_members_seen(&self, is_seen: impl Fn(&str) -> bool) {
         self.is_joiner.store(false, Ordering::Relaxed);
-        self.unseen_members.lock().retain(|name| !is_seen(name) && !self.has_witness());
+        self.unseen_members.lock().retain(|name| !is_seen(name) && !self.has_known_releaser());
     }
 }

@@ -30,7 +30,7 @@ pub(super) enum OwnRecords {
 
 /// The facts that decide whether to believe a member that says a slot's records have not been flushed yet.
 #[derive(Clone, Copy)]
-pub(super) struct Witness {
+pub(super) struct PendingEvidence {
     /// The member had all records of the slot and released it to this node.
     pub(super) has_released: bool,
     /// The member was active for the slot at the same time as this node, for example because it was paused and
@@ -38,7 +38,7 @@ pub(super) struct Witness {
     pub(super) is_split: bool,
 }
 
-impl Witness {
+impl PendingEvidence {
     /// Returns whether the member knows that its records are still pending.
     pub(super) fn confirms_pending(self) -> bool {
         self.has_released && is_enabled(Rule::B5Vouch) && !(self.is_split && is_enabled(Rule::B5Split))
@@ -49,7 +49,7 @@ impl Witness {
 #[derive(Default)]
 pub(super) struct AgeCheck {
     own: OwnRecords,
-    /// Keys that a [`Witness`] confirmed as pending. Bounded by the size of the members' journals.
+    /// Keys that [`PendingEvidence`] confirmed as pending. Bounded by the size of the members' journals.
     pending: HashSet<RecordKey>,
     /// For each group, the version up to which peers have forgotten what they flushed. A peer may already have flushed
     /// any of this node's own records that are this old.
@@ -67,7 +67,7 @@ impl AgeCheck {
         self.own != OwnRecords::InDoubt && is_enabled(Rule::B5Own)
     }
 
-    /// Adds keys that a [`Witness`] confirmed as pending.
+    /// Adds keys that [`PendingEvidence`] confirmed as pending.
     pub(super) fn add_unflushed_keys(&mut self, keys: impl IntoIterator<Item = RecordKey>) {
         self.pending.extend(keys);
     }

@@ -204,7 +204,7 @@ fn reply_of_backup(op: &BackupOp) -> BackupReply {
             misses_no_member: true,
             in_own_store: sample_slots(),
             announced: sample_announcements(),
-            witness_for: Some(Duration::from_secs(9)),
+            covered_for: Some(Duration::from_secs(9)),
             pending: sample_slots(),
         }),
     }

@@ -156,7 +156,7 @@ impl ProofFollower {
     /// Finds out whether peers may have served this node's slots between two proofs.
     ///
     /// A node that took over either still holds the slots or has left. A takeover also requires this node to have been
-    /// off the member list, which members that stayed throughout would have seen. Without such a witness, any change
+    /// off the member list, which members that stayed throughout would have seen. Without such a member, any change
     /// in the registry may have been a node that joined and left.
     async fn investigate_gap(&self, before: &AcceptedProof, current: &AcceptedProof) -> GapFinding {
         let view = self.cluster.view();
@@ -167,9 +167,9 @@ impl ProofFollower {
         if before.members.iter().any(may_have_left_with_slots) {
             return GapFinding::PossiblyReplaced;
         }
-        let is_witness = |member: &Member| member.name != *self.cluster.name() && view.lists_same_run(member);
-        let has_witness = before.members.iter().any(is_witness);
-        if !has_witness && before.members.rank() != current.members.rank() {
+        let has_stayed = |member: &Member| member.name != *self.cluster.name() && view.lists_same_run(member);
+        let has_any_stayed = before.members.iter().any(has_stayed);
+        if !has_any_stayed && before.members.rank() != current.members.rank() {
             return GapFinding::PossiblyReplaced;
         }
         // This node neither reports an overlap nor is starting.

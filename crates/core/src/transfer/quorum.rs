@@ -223,11 +223,11 @@ impl Quorum {
         }
         if !tally.rules_out_other_owners(cluster.min_members()) {
             let silent: Vec<_> = tally.vouched_for.difference(&tally.replied).map(|(name, _)| name).collect();
-            tracing::debug!(?silent, tally.witnesses, "a takeover waits until no silent node can be serving");
+            tracing::debug!(?silent, tally.complete_consents, "a takeover waits until no silent node can be serving");
             return SlotSet::default();
         }
         let mut free = slots.difference(&tally.in_use);
-        if tally.witnesses < cluster.min_members() {
+        if tally.complete_consents < cluster.min_members() {
             free = free.intersection(&self.claimed_from_dead(&tally));
         }
         // The previous owner may have granted locks for long after the claim began.
@@ -263,7 +263,7 @@ impl Quorum {
         };
         self.exclusions.note_request(&view.members()[index]);
         let vouch = LastVouch { at: cluster.now(), reading: cluster.identity().reading() };
-        let testimony = cluster.witness().vouch((from, incarnation), within, after, vouch);
+        let testimony = cluster.voter().vouch((from, incarnation), within, after, vouch);
         Ok(Testimony { links: self.exclusions.report(), absent: self.positions.lock().absent(), ..testimony })
     }
 
@@ -283,10 +283,10 @@ impl Quorum {
     ) -> impl Future<Output = Consent> {
         let cluster = &self.node.cluster;
         // That time has passed, unless timestamps are ahead of the clocks. The reply carries it to the claimer.
-        if let Some(limit) = cluster.witness().limit_of_lapsed_clocks(within, cluster.now()) {
+        if let Some(limit) = cluster.voter().limit_of_lapsed_clocks(within, cluster.now()) {
             cluster.identity().start_above(limit);
         }
-        let consent = cluster.witness().consent(claimer, free, within, cluster.now());
+        let consent = cluster.voter().consent(claimer, free, within, cluster.now());
         async move { Consent { incarnation: cluster.identity().incarnation(), in_use, ..consent.await } }
     }
 
@@ -351,7 +351,7 @@ struct Tally {
     /// The nodes that may be confirmed.
     vouched_for: BTreeSet<NodeRun>,
     /// How many nodes have told all that they vouched for.
-    witnesses: usize,
+    complete_consents: usize,
     /// How many more have done so, but can't save their consent.
     unsaved: usize,
     in_use: SlotSet,
@@ -362,7 +362,7 @@ impl Tally {
         self.replied.insert((name, consent.incarnation));
         self.vouched_for.extend(consent.vouched_for);
         if consent.is_complete {
-            self.witnesses += 1;
+            self.complete_consents += 1;
         } else if consent.is_unsaved {
             self.unsaved += 1;
         }
@@ -371,6 +371,6 @@ impl Tally {
 
     /// Returns whether every node that may be confirmed has replied.
     fn rules_out_other_owners(&self, min_members: usize) -> bool {
-        self.witnesses + self.unsaved >= min_members && self.vouched_for.is_subset(&self.replied)
+        self.complete_consents + self.unsaved >= min_members && self.vouched_for.is_subset(&self.replied)
     }
 }

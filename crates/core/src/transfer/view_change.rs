@@ -74,7 +74,7 @@ impl ViewChanger {
         let new = Arc::new(new);
         self.record_departures(&old, &new, self.cluster.now());
         self.cluster.update_tenures(&new);
-        self.groups.all().iter().filter_map(Group::reunion).for_each(|reunion| reunion.change_view(&old, &new));
+        self.groups.all().iter().filter_map(Group::healer).for_each(|healer| healer.change_view(&old, &new));
         // Start reconciliation before any request is served under the new view.
         let (newcomers, must_reconcile) = self.record_arrivals(&old, &new, self.cluster.now());
         let gained = self.stop_serving_moved_slots(&new, must_reconcile);

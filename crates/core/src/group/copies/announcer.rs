@@ -82,7 +82,7 @@ impl LabelNews {
     }
 
     pub(super) fn note_result(&self, planner: &mut CopyPlanner, result: &CallResult<CopyReceipt>) {
-        // A member that keeps no copies is no witness (K3), so it can't deny the label later.
+        // A member that keeps no copies covers no copy (K3), so it can't deny the label later.
         let counts_for_quorum = self.had_quorum && result.as_ref().err().is_none_or(accepts_no_copies);
         for AnnouncedLabel { label, slots, stage } in &self.labels {
             let Some(stream) = planner.streams.get_mut(label.id) else { continue };

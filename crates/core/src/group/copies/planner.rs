@@ -194,7 +194,7 @@ impl CopyPlanner {
         self.needs_plan = true;
     }
 
-    /// Lets this node be a witness only while all members have their labels recorded (K3).
+    /// Lets this node cover copies only while all members have their labels recorded (K3).
     pub(super) fn note_members(&self) {
         self.parts.backup.note_members(self.members.do_all_record(&self.view, self.parts.cluster.min_members()));
     }

@@ -245,8 +245,8 @@ impl FeedFollower<'_> {
             let listened = since.elapsed();
             let round = self.shared.ask_peers().await;
             let own_server = self.state.server.lock().get();
-            let is_witness = |peer: &&FeedStatus| matches!(self.feed, Feed::Changes(_)) || peer.server == own_server;
-            let lag = round.statuses.iter().filter(is_witness).filter_map(|peer| peer.lag).min();
+            let can_vouch = |peer: &&FeedStatus| matches!(self.feed, Feed::Changes(_)) || peer.server == own_server;
+            let lag = round.statuses.iter().filter(can_vouch).filter_map(|peer| peer.lag).min();
             let may_lack_listener =
                 lag.is_none() && round.lacks_members && self.shared.cache.has_origin() && is_enabled(Rule::T3Alone);
             if may_lack_listener && !has_dropped_entries {

@@ -26,6 +26,7 @@ use super::{
     feed::FeedState,
     fill::FillPath,
     flush::FlushPath,
+    healer::SplitHealer,
     host::GroupHost,
     hot::HotCopies,
     invalidation::{InvalidationCourier, InvalidationPath},
@@ -35,7 +36,6 @@ use super::{
     moves::GroupMoves,
     parts::{GroupParts, GroupWriteMode},
     read::{GetServer, LoadLocks, ReadPath},
-    reunion::Reunion,
     scan::KeyScanner,
     ticket_calls::TicketCalls,
     unreadable::Substitutes,
@@ -194,8 +194,8 @@ impl Group {
         self.0.parts.merger.as_ref()
     }
 
-    pub(crate) fn reunion(&self) -> Option<&Reunion> {
-        self.0.parts.reunion.as_ref()
+    pub(crate) fn healer(&self) -> Option<&SplitHealer> {
+        self.0.parts.healer.as_ref()
     }
 
     pub(crate) fn paths(&self) -> &GroupPaths {

@@ -17,8 +17,8 @@ impl Group {
     /// may exist nowhere else are saved first.
     pub(crate) fn purge(&self, slots: &SlotSet, kept: &PurgeExemptions) {
         let cache = self.cache();
-        let dropped = match self.reunion() {
-            Some(reunion) => reunion.prepare_purge(slots, kept),
+        let dropped = match self.healer() {
+            Some(healer) => healer.prepare_purge(slots, kept),
             None => cache.unexempted(slots, kept),
         };
         if dropped.is_empty() {
@@ -59,7 +59,7 @@ impl Group {
             }
             MoveOp::Changes { slots, after } => {
                 let page = self.merger().map(|merger| merger.report_changes(&slots, after.as_ref()));
-                let page = page.or_else(|| Some(self.reunion()?.report_changes(from, &slots, after.as_ref())));
+                let page = page.or_else(|| Some(self.healer()?.report_changes(from, &slots, after.as_ref())));
                 MoveReply::Changes(page.unwrap_or_default())
             }
         })

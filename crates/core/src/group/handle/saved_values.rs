@@ -21,7 +21,7 @@ use crate::{
 const REPORT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// How long requests and the node's readiness wait for the other members. That covers a start with a quorum.
-const WITNESS_WAIT: Duration = Duration::from_secs(8);
+const REPORTS_WAIT: Duration = Duration::from_secs(8);
 
 /// The saved values of one group, which are arriving until this is dropped.
 pub struct SavedValues {
@@ -73,7 +73,7 @@ impl SavedValues {
                 self.slots = self.slots.intersection(&group.0.parts.ownership.unclaimed());
                 return if self.slots.is_empty() { Err("their keys have had another owner meanwhile") } else { Ok(()) };
             }
-            if began.elapsed() >= WITNESS_WAIT && group.moves().contents.set_awaited(self.arrival, true) {
+            if began.elapsed() >= REPORTS_WAIT && group.moves().contents.set_awaited(self.arrival, true) {
                 tracing::warn!(group = %group.name(), "the saved values are used once more members run");
             }
             backoff.wait(cluster).await;
@@ -92,25 +92,25 @@ impl SavedValues {
         let cluster = &group.0.parts.cluster;
         let peers = cluster.view().peer_names();
         let peers_needed = (peers.len() + 1).saturating_sub(cluster.min_members());
-        let mut possible_witnesses = peers.len();
-        let mut witnesses = 0;
+        let mut possible_reports = peers.len();
+        let mut complete_reports = 0;
         let mut reports = fan_out(peers, |peer| ask_for_report(&group, peer, last_run));
         while let Some(report) = reports.next().await {
             let Some((AbsenceReport { is_complete, slots, pending }, has_sent_marks)) = report else { continue };
             self.apply_invalidations(pending)?;
             if is_complete {
-                witnesses += usize::from(has_sent_marks);
+                complete_reports += usize::from(has_sent_marks);
                 self.slots = self.slots.intersection(&slots);
             } else {
-                possible_witnesses -= 1;
+                possible_reports -= 1;
             }
         }
         // A stopping peer may have left its backlog to this node.
         self.apply_invalidations(group.pending_invalidations())?;
-        if possible_witnesses < peers_needed {
+        if possible_reports < peers_needed {
             return Err("too few members can tell whether their keys have had another owner meanwhile");
         }
-        Ok(witnesses >= peers_needed)
+        Ok(complete_reports >= peers_needed)
     }
 
     /// Applies invalidations that have yet to arrive, because the values must not be served until then.

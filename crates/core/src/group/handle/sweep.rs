@@ -105,7 +105,7 @@ impl Group {
         self.0.parts.curve.update(now);
         let copies = self.copies().map(|copies| copies.sweep(now, entries_max)).unwrap_or_default();
         self.merger().into_iter().for_each(|merger| merger.sweep(now));
-        self.reunion().into_iter().for_each(|reunion| reunion.sweep(now));
+        self.healer().into_iter().for_each(|healer| healer.sweep(now));
         (self.0.parts.cache.store().sweep_and_tally(now, entries_max), copies)
     }
 }

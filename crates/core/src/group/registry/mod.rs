@@ -207,7 +207,7 @@ impl GroupRegistry {
     /// Merges the values that the groups have set aside with those of the `slots` that `from` has released (M1).
     pub(crate) async fn merge_sides(&self, from: &Arc<str>, term: Version, slots: &SlotSet, has_changes: bool) {
         let groups = self.all();
-        groups.iter().filter_map(Group::reunion).for_each(|reunion| reunion.note_release(slots));
+        groups.iter().filter_map(Group::healer).for_each(|healer| healer.note_release(slots));
         let mergers = groups.iter().filter_map(Group::merger).filter(|_| !slots.is_empty());
         join_all(mergers.map(|merger| merger.merge(from, term, slots, has_changes))).await;
     }
@@ -215,7 +215,7 @@ impl GroupRegistry {
     /// Stores the entries again that the groups with an origin have set aside because of `peer` (M2).
     pub(crate) async fn restore_spared(&self, peer: &str, term: Version, slots: &SlotSet) {
         let groups = self.all();
-        join_all(groups.iter().filter_map(Group::reunion).map(|reunion| reunion.restore(peer, term, slots))).await;
+        join_all(groups.iter().filter_map(Group::healer).map(|healer| healer.restore(peer, term, slots))).await;
     }
 
     /// Detaches the flights and drops the cached entries of `slots` in all groups.

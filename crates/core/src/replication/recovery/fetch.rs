@@ -12,7 +12,7 @@ use crate::{
     },
     message::{FetchCursor, Holder, PeerError, Record, RecordId, RecordKey, RecordsPage, call},
     placement::{Slot, SlotSet},
-    replication::{batches::transfer_time, horizon::Witness},
+    replication::{batches::transfer_time, horizon::PendingEvidence},
     types::Refusal,
 };
 
@@ -87,7 +87,7 @@ impl Recoverer {
                 let had_recovered = !missing.contains(from);
                 let is_pending = |key: &RecordKey| {
                     let has_released = had_recovered && released.contains(key.slot);
-                    Witness { has_released, is_split: self.ownership.is_split(key.slot) }.confirms_pending()
+                    PendingEvidence { has_released, is_split: self.ownership.is_split(key.slot) }.confirms_pending()
                 };
                 let keys = records.iter().map(|record| &record.id.place);
                 let pending: Vec<RecordKey> = keys.filter(|key| is_pending(key)).cloned().collect();

@@ -264,10 +264,10 @@ impl Recoverer {
                 }
                 sources.follow_journals(|name| self.journals.heir(&view, name));
                 sources.require_only(|name| self.history.is_static() || view.peer(name).is_some());
-                if sources.has_witness() {
-                    self.history.note_witness();
+                if sources.has_known_releaser() {
+                    self.history.note_known_releaser();
                 }
-                sources.dismiss_leavers(|name| is_staying(&view, name), self.history.has_witness());
+                sources.dismiss_leavers(|name| is_staying(&view, name), self.history.has_known_releaser());
                 (sources.take_members_to_query(), *is_forced || sources.is_complete())
             };
             let Some((to_query, is_complete)) = self.with_recovery(id, next_step) else { return };
@@ -394,7 +394,7 @@ impl Recoverer {
     }
 
     fn missing_in(&self, recovery: &Recovery, view: &View) -> BTreeSet<Arc<str>> {
-        recovery.sources.missing(|name| is_staying(view, name), self.history.has_witness())
+        recovery.sources.missing(|name| is_staying(view, name), self.history.has_known_releaser())
     }
 
     /// Returns the members that any recovery is still waiting for.

@@ -1,6 +1,6 @@
 //! Explores every state that three journals can reach for one key while they drop old flush marks (B5).
 //!
-//! The real [`AgeCheck`] and [`Witness`] decide which records are flushed and which become dead letters. Journals and
+//! The real [`AgeCheck`] and [`PendingEvidence`] decide which records are flushed and which become dead letters. Journals and
 //! messages are modelled, and a recovery is a single step. Only writes are bounded: one to the key, and one more before
 //! or after it ([`SecondWrite`]). One node fails at a time. These events can happen any number of times, in any order:
 //!
@@ -19,7 +19,7 @@ use std::{
 use crate::{
     Key, Version,
     message::{Holder, RecordKey},
-    replication::horizon::{AgeCheck, OwnRecords, Witness},
+    replication::horizon::{AgeCheck, OwnRecords, PendingEvidence},
     support::{Rule, without_rule},
     types::HybridTime,
 };
@@ -333,9 +333,9 @@ impl HorizonExplorer {
     }
 
     fn receive_records(&self, world: &mut JournalCluster, check: &mut AgeCheck, case: RecoveryCase, from: usize) {
-        let witness = Witness { has_released: case.released_by == Some(from), is_split: case.is_split };
+        let evidence = PendingEvidence { has_released: case.released_by == Some(from), is_split: case.is_split };
         for (write, _) in world.records(from) {
-            if witness.confirms_pending() {
+            if evidence.confirms_pending() {
                 check.add_unflushed_keys([self.key.clone()]);
                 world.append(case.node, write, HeldAs::Owner);
             } else if !(check.prefers_own() && world.disks[case.node].records[write] == Some(HeldAs::Owner)) {

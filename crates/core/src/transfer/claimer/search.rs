@@ -178,7 +178,7 @@ impl Claimer {
     /// Starts to serve `slots` without a release.
     fn take_over(&self, slots: &SlotSet) {
         let (activated, taken) = self.ownership.claims().activate_unanswered_claims(slots);
-        self.groups.all().iter().filter_map(Group::reunion).for_each(|reunion| reunion.discard(&activated));
+        self.groups.all().iter().filter_map(Group::healer).for_each(|healer| healer.discard(&activated));
         self.note_takeover(&activated, None);
         for (previous_owner, slots) in &taken {
             self.note_takeover(slots, Some(previous_owner));

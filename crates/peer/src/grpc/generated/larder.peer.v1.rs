@@ -1677,7 +1677,7 @@ pub struct NodeRun {
     /// The node's name.
     #[prost(string, tag = "1")]
     pub name: ::prost::alloc::string::String,
-    /// The run's incarnation.
+    /// The run's incarnation, or 0 if it is unknown.
     #[prost(fixed32, tag = "2")]
     pub incarnation: u32,
 }
@@ -1836,9 +1836,9 @@ pub struct FoundCopies {
     /// An encoded `AnnouncedLabels` message with the latest announcements that the responder has heard.
     #[prost(bytes = "bytes", tag = "6")]
     pub announced: ::prost::bytes::Bytes,
-    /// For how many milliseconds the responder has been a witness (K3). Absent if it is none.
+    /// For how many milliseconds the responder has kept every announced label (K3). Absent if it covers no copy.
     #[prost(uint64, optional, tag = "7")]
-    pub witness_for_ms: ::core::option::Option<u64>,
+    pub covered_for_ms: ::core::option::Option<u64>,
     /// Whether the responder knows of no removed node that could return with a copy (K10).
     #[prost(bool, tag = "8")]
     pub misses_no_member: bool,
@@ -1878,7 +1878,7 @@ pub struct KnownCopies {
     pub copies: ::prost::alloc::vec::Vec<KnownCopy>,
     /// The members that the responder lists. Any of them may know a later copy.
     #[prost(message, repeated, tag = "2")]
-    pub witnesses: ::prost::alloc::vec::Vec<Witness>,
+    pub members: ::prost::alloc::vec::Vec<NodeRun>,
 }
 /// The latest copy of some slots.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1901,16 +1901,6 @@ pub struct KnownCopy {
     /// Whether the responder holds the copy, and has seen the process of its owner end.
     #[prost(bool, tag = "6")]
     pub is_owner_gone: bool,
-}
-/// A run of a member.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct Witness {
-    /// The member's name.
-    #[prost(string, tag = "1")]
-    pub name: ::prost::alloc::string::String,
-    /// 0 if it is unknown.
-    #[prost(fixed32, tag = "2")]
-    pub incarnation: u32,
 }
 /// Asks for the next page of a copy, or of the entries that a previous owner offers (H1).
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -2043,7 +2033,7 @@ pub struct SplitPoint {
     pub since: ::core::option::Option<Version>,
     /// The node that should have released them. Absent if they had no owner.
     #[prost(message, optional, tag = "2")]
-    pub from: ::core::option::Option<Witness>,
+    pub from: ::core::option::Option<NodeRun>,
     /// The slots, as in `KnownCopy`.
     #[prost(bytes = "bytes", tag = "3")]
     pub slots: ::prost::bytes::Bytes,

@@ -9,7 +9,7 @@ use smallvec::SmallVec;
 
 use super::{
     ledger::{CopyLedger, CopyStage, HeldCopy},
-    restore::{CopyTrust, LabelWitness, MemberAbsences, is_cut_off, known_incarnation},
+    restore::{CopyTrust, LabelCoverage, MemberAbsences, is_cut_off, known_incarnation},
     stores::CopyStores,
     stream::apply_patch,
 };
@@ -52,7 +52,7 @@ pub(super) struct LocalBackup {
 struct BackupState {
     ledger: CopyLedger,
     trust: CopyTrust,
-    witness: LabelWitness,
+    coverage: LabelCoverage,
     absences: MemberAbsences,
     /// The store's count of evictions when it was last checked.
     evictions: u64,
@@ -74,7 +74,7 @@ impl LocalBackup {
             state: Mutex::new(BackupState {
                 ledger: CopyLedger::new(),
                 trust,
-                witness: LabelWitness::new(cache.now()),
+                coverage: LabelCoverage::new(cache.now()),
                 absences: MemberAbsences::default(),
                 evictions: 0,
                 has_retired: false,
@@ -276,7 +276,7 @@ impl LocalBackup {
     /// Their previous owner may only be paused. It must not get a write confirmed that its successor has missed, so
     /// its updates are refused from now on (K4).
     pub(super) fn find(&self, term: Version, slots: &SlotSet) -> FoundCopies {
-        let BackupState { ledger, trust, witness, absences, has_retired, .. } = &mut *self.state.lock();
+        let BackupState { ledger, trust, coverage, absences, has_retired, .. } = &mut *self.state.lock();
         let now = self.cache.now();
         trust.notice_pause(now);
         if is_enabled(Rule::K4) {
@@ -312,7 +312,7 @@ impl LocalBackup {
             pending: SlotSet::default(),
             in_own_store: ledger.held_where(|copy| copy.stage == CopyStage::MovingToOwnStore).intersection(slots),
             announced: ledger.announced(slots),
-            witness_for: if *has_retired { None } else { witness.age(now) },
+            covered_for: if *has_retired { None } else { coverage.age(now) },
         }
     }
 
@@ -427,9 +427,9 @@ impl LocalBackup {
         work(&mut self.state.lock().ledger)
     }
 
-    /// See [`LabelWitness::note_members`].
+    /// See [`LabelCoverage::note_members`].
     pub(super) fn note_members(&self, do_all_record: bool) {
-        self.state.lock().witness.note_members(do_all_record, self.cache.now());
+        self.state.lock().coverage.note_members(do_all_record, self.cache.now());
     }
 
     /// Turns the values of `slots` in the group's own store into a copy. The slots had no later owner before `since`.

@@ -1,12 +1,12 @@
 //! Explores every order in which one slot's labels can be begun, recorded and forgotten, and checks that no quorum of
-//! witnesses ever confirms an outdated copy (K2 to K4).
+//! covering nodes ever confirms an outdated copy (K2 to K4).
 //!
 //! Any node can hold a copy, so the model does not say which one does. A restart stands for a replacement too. Cuts and
 //! pauses need no events, because any step can be put off for ever, and a search can hear from any set of nodes.
 
 use std::collections::BTreeSet;
 
-use super::witness::{has_witness_in_every_quorum, nodes_max};
+use super::coverage::{is_covered_in_every_quorum, nodes_max};
 
 /// The copy under test has the first label, and the owner or its successors begin the others.
 const LABEL_MAX: u8 = 3;
@@ -15,8 +15,8 @@ const LABEL_MAX: u8 = 3;
 enum Flaw {
     /// An owner relies on a label that one node too few has recorded.
     SmallQuorum,
-    /// A restarted node counts as a witness at once.
-    RestartedWitness,
+    /// A restarted node covers every copy at once.
+    CoverageAfterRestart,
     /// A node that has answered a search still records the labels of the replaced owner.
     NoFence,
 }
@@ -80,9 +80,9 @@ impl Model {
     fn restores(&self, state: &ModelState) -> bool {
         let replies = || state.nodes.iter().filter_map(|node| node.reply);
         let latest_at = 1;
-        let witnesses_since = replies().map(|(_, is_young)| if is_young { 2 } else { 0 });
-        let is_witnessed = has_witness_in_every_quorum(witnesses_since, &latest_at, self.min_members, self.nodes);
-        replies().all(|(label, _)| label <= 1) && is_witnessed
+        let coverage_starts = replies().map(|(_, is_young)| if is_young { 2 } else { 0 });
+        let is_covered = is_covered_in_every_quorum(coverage_starts, &latest_at, self.min_members, self.nodes);
+        replies().all(|(label, _)| label <= 1) && is_covered
     }
 
     fn successors(&self, state: &ModelState) -> Vec<ModelState> {
@@ -111,7 +111,7 @@ impl Model {
     }
 
     fn steps_of(&self, node: ModelNode, state: &ModelState) -> Vec<ModelNode> {
-        let is_young = self.flaw != Some(Flaw::RestartedWitness);
+        let is_young = self.flaw != Some(Flaw::CoverageAfterRestart);
         let restarted = ModelNode { is_young, is_counted: node.is_counted, reply: node.reply, ..ModelNode::default() };
         let mut steps = vec![restarted];
         if !state.is_taken_over && state.newest_label > 1 && !node.is_counted {
@@ -150,7 +150,7 @@ fn witnesses_among_four_or_five_nodes_never_confirm_an_outdated_copy() {
 
 #[test]
 fn each_part_of_the_rule_is_needed() {
-    for flaw in [Flaw::SmallQuorum, Flaw::RestartedWitness, Flaw::NoFence] {
+    for flaw in [Flaw::SmallQuorum, Flaw::CoverageAfterRestart, Flaw::NoFence] {
         let (_, restores_outdated) = Model { nodes: nodes_max(2), min_members: 2, flaw: Some(flaw) }.explore();
         assert!(restores_outdated, "{flaw:?}");
     }

@@ -10,8 +10,8 @@ use std::{
 use futures_util::StreamExt;
 
 use super::{
+    coverage::{is_covered_in_every_quorum, nodes_max},
     trust::known_incarnation,
-    witness::{has_witness_in_every_quorum, nodes_max},
 };
 use crate::{
     Moment, Peer, Version, View,
@@ -145,7 +145,7 @@ impl MemberReplies {
         self.asked_count == 1
     }
 
-    /// Returns whether a node that has not replied could have a copy, or be a witness for one.
+    /// Returns whether a node that has not replied could have a copy, or cover one.
     pub(super) fn may_lack_nodes(&self) -> bool {
         // The quorum limits the number of nodes, even if some have been replaced under other names.
         if self.count() >= nodes_max(self.min_members) {
@@ -254,14 +254,14 @@ impl MemberReplies {
 
     /// Returns whether some reply would have shown a later label, if any write had relied on one (K3).
     fn is_proven(&self, offer: &CopyOffer<'_>) -> bool {
-        self.is_witnessed(offer.copy) || self.have_all_others_replied(offer)
+        self.is_covered(offer.copy) || self.have_all_others_replied(offer)
     }
 
-    fn is_witnessed(&self, copy: &KnownCopy) -> bool {
+    fn is_covered(&self, copy: &KnownCopy) -> bool {
         let Some(latest_ago) = copy.latest_ago else { return false };
-        // Time in transit makes the copy seem older and the witnesses younger, which errs on the safe side.
+        // Time in transit makes the copy seem older and the coverage shorter, which errs on the safe side.
         let latest_at = nanos_before(self.asked_at, latest_ago);
-        let witnesses_since = self.witnesses().map(|(_, since)| since);
+        let coverage_starts = self.coverages().map(|(_, since)| since);
         let is_static = self.is_list_shared && self.replaced_at.is_none_or(|at| i128::from(at.as_nanos()) < latest_at);
         let nodes_max = nodes_max(self.min_members);
         // A dead member may still be listed beside its replacement.
@@ -269,15 +269,15 @@ impl MemberReplies {
         // A slot's only owner is part of each quorum that records one of its labels.
         let is_only_owner = is_static && copy.label.id.incarnation() == self.own_incarnation;
         let is_own_testimony = |(incarnation, since)| incarnation == self.own_incarnation && since < latest_at;
-        has_witness_in_every_quorum(witnesses_since, &latest_at, self.min_members, nodes)
-            || (is_only_owner && self.witnesses().any(is_own_testimony))
+        is_covered_in_every_quorum(coverage_starts, &latest_at, self.min_members, nodes)
+            || (is_only_owner && self.coverages().any(is_own_testimony))
     }
 
-    /// Returns the incarnation of each witness, and since when it has been one.
-    fn witnesses(&self) -> impl Iterator<Item = (u32, i128)> {
+    /// Returns the incarnation of each node that has coverage, and when that coverage began.
+    fn coverages(&self) -> impl Iterator<Item = (u32, i128)> {
         self.replies.values().filter_map(|reply| match reply {
             SearchReply::Found { found, received_at } => {
-                Some((found.incarnation, nanos_before(*received_at, found.witness_for?)))
+                Some((found.incarnation, nanos_before(*received_at, found.covered_for?)))
             }
             SearchReply::KeepsNoCopies => None,
         })

@@ -1,4 +1,4 @@
-//! [`CopyTrust`] decides whether a held copy is current if no quorum of witnesses can (K3).
+//! [`CopyTrust`] decides whether a held copy is current if no quorum of nodes covers it (K3).
 //!
 //! A copy is outdated if a write was acknowledged under a later label. That label is known to its owner and to its
 //! backup, so a restore finds it unless both are lost:

@@ -63,9 +63,9 @@ pub(super) struct RecordSources {
     /// The members of this node's last run. The previous owners may belong to a new cluster that never knew them.
     previous: Names,
     /// The previous owners among them, except those that turn out to lack records.
-    witnesses: Names,
+    known_releasers: Names,
     /// Whether one of them has turned out to lack records.
-    has_unfinished_witness: bool,
+    has_unfinished_known_releaser: bool,
     /// The members that lacked records, and could not say who has them. They may be named as previous owners only later.
     uninformed: Names,
 
@@ -113,7 +113,11 @@ impl RecordSources {
         required.extend(releasers.iter().flatten().filter(may_have_been_alone).cloned());
         let mut sources = Self {
             me: me.clone(),
-            witnesses: releasers.iter().flat_map(|releasers| releasers.intersection(&previous)).cloned().collect(),
+            known_releasers: releasers
+                .iter()
+                .flat_map(|releasers| releasers.intersection(&previous))
+                .cloned()
+                .collect(),
             previous,
             named,
             to_query: pending.clone(),
@@ -127,7 +131,7 @@ impl RecordSources {
             required,
             listed: Names::new(),
             has_uninformed_releaser: false,
-            has_unfinished_witness: false,
+            has_unfinished_known_releaser: false,
             uninformed: Names::new(),
             is_joiner,
             is_static,
@@ -180,7 +184,7 @@ impl RecordSources {
             // This previous owner had not received all records itself. The members that it was waiting for have
             // the rest, and their second copies may be on members that have since left.
             self.releasers.extend(missing.iter().filter(|other| **other != self.me).cloned());
-            self.has_unfinished_witness |= self.witnesses.remove(name);
+            self.has_unfinished_known_releaser |= self.known_releasers.remove(name);
             self.requires_listed = true;
             self.has_uninformed_releaser |= self.uninformed.contains(name);
             self.required.append(&mut self.listed);
@@ -196,35 +200,37 @@ impl RecordSources {
     /// the other such members in turn, so the cluster has gone on with their records.
     ///
     /// If that member was still recovering, it counts once this node has heard from all that it was waiting for.
-    pub(super) fn has_witness(&self) -> bool {
+    pub(super) fn has_known_releaser(&self) -> bool {
         let has_heard_all =
             self.releasers.union(&self.named).all(|name| *name == self.me || self.responded.contains(name));
         let has_finished_for_it =
-            self.has_unfinished_witness && has_heard_all && self.releasers.is_disjoint(&self.uninformed);
-        !self.is_static && (has_finished_for_it || !self.witnesses.is_disjoint(&self.responded))
+            self.has_unfinished_known_releaser && has_heard_all && self.releasers.is_disjoint(&self.uninformed);
+        !self.is_static && (has_finished_for_it || !self.known_releasers.is_disjoint(&self.responded))
     }
 
     /// Stops waiting for the unreachable leavers that the previous owners did not need. Releases arrive in any
-    /// grouping, so `has_witness` is that of any recovery in this run.
-    pub(super) fn dismiss_leavers(&mut self, is_staying: impl Fn(&str) -> bool, has_witness: bool) {
+    /// grouping, so `has_known_releaser` is that of any recovery in this run.
+    pub(super) fn dismiss_leavers(&mut self, is_staying: impl Fn(&str) -> bool, has_known_releaser: bool) {
         if !self.releasers.is_subset(&self.responded) {
             return;
         }
         let dismissed = self.unreachable.iter().filter(|name| {
-            !is_staying(name) && !self.required.contains(*name) && self.is_up_to_releasers(name, has_witness)
+            !is_staying(name) && !self.required.contains(*name) && self.is_up_to_releasers(name, has_known_releaser)
         });
         self.pending = &self.pending - &dismissed.cloned().collect();
     }
 
     /// Returns the members that the next recovery of the slots must wait for. That recovery hears from the previous
     /// owners itself, and they name the leavers that it needs. If one of them is unreachable, it may never do that.
-    pub(super) fn missing(&self, is_staying: impl Fn(&str) -> bool, has_witness: bool) -> Names {
+    pub(super) fn missing(&self, is_staying: impl Fn(&str) -> bool, has_known_releaser: bool) -> Names {
         if self.has_unreachable_releaser() {
             return self.pending.clone();
         }
-        let expects_witness = has_witness || !self.witnesses.is_empty();
-        let missing =
-            self.pending.iter().filter(|name| is_staying(name) || !self.is_up_to_releasers(name, expects_witness));
+        let expects_known_releaser = has_known_releaser || !self.known_releasers.is_empty();
+        let missing = self
+            .pending
+            .iter()
+            .filter(|name| is_staying(name) || !self.is_up_to_releasers(name, expects_known_releaser));
         let missing: Names = missing.cloned().collect();
         // Without any name, the next owner would take this node for one that can't say who has the records.
         if missing.is_empty() && !self.pending.is_empty() { self.releasers.clone() } else { missing }
@@ -235,12 +241,12 @@ impl RecordSources {
     }
 
     /// Returns whether the previous owners can say if the leaver `name` is needed.
-    fn is_up_to_releasers(&self, name: &str, has_witness: bool) -> bool {
+    fn is_up_to_releasers(&self, name: &str, has_known_releaser: bool) -> bool {
         let is_handoff = !self.is_static && !self.releasers.is_empty();
         let is_wanted = self.releasers.contains(name) || self.named.contains(name);
         // This node may know of members that an uninformed owner does not, unless it has only just started.
         let knows_more = self.has_uninformed_releaser && !self.is_joiner;
-        is_handoff && !is_wanted && !knows_more && (has_witness || !self.previous.contains(name))
+        is_handoff && !is_wanted && !knows_more && (has_known_releaser || !self.previous.contains(name))
     }
 
     /// Replaces each pending member with the node that has its journal now, if `heir_of` knows one.

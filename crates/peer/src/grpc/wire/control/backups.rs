@@ -206,12 +206,12 @@ impl Format for proto::FoundCopies {
             pending,
             in_own_store,
             announced,
-            witness_for,
+            covered_for,
             misses_no_member,
         } = found;
         let lists = proto::KnownCopies {
             copies: Vec::<proto::KnownCopy>::encode(copies),
-            witnesses: Vec::<proto::Witness>::encode(members),
+            members: Vec::<proto::NodeRun>::encode(members),
         };
         Self {
             incarnation: *incarnation,
@@ -219,22 +219,22 @@ impl Format for proto::FoundCopies {
             pending: SlotsOrEmpty::encode(pending),
             in_own_store: SlotsOrEmpty::encode(in_own_store),
             announced: LabelList::encode(announced),
-            witness_for_ms: Option::<Millis>::encode(witness_for),
+            covered_for_ms: Option::<Millis>::encode(covered_for),
             misses_no_member: *misses_no_member,
         }
     }
 
     fn parse(found: Self) -> Result<FoundCopies, Error> {
-        let Self { incarnation, lists, pending, in_own_store, announced, witness_for_ms, misses_no_member } = found;
-        let proto::KnownCopies { copies, witnesses } = parse_counted(lists, SLOT_SETS_MAX + MEMBERS_MAX)?;
+        let Self { incarnation, lists, pending, in_own_store, announced, covered_for_ms, misses_no_member } = found;
+        let proto::KnownCopies { copies, members } = parse_counted(lists, SLOT_SETS_MAX + MEMBERS_MAX)?;
         Ok(FoundCopies {
             incarnation,
             copies: Vec::<proto::KnownCopy>::parse(copies)?,
-            members: Vec::<proto::Witness>::parse(witnesses)?,
+            members: Vec::<proto::NodeRun>::parse(members)?,
             pending: SlotsOrEmpty::parse(pending)?,
             in_own_store: SlotsOrEmpty::parse(in_own_store)?,
             announced: LabelList::parse(announced)?,
-            witness_for: Option::<Millis>::parse(witness_for_ms)?,
+            covered_for: Option::<Millis>::parse(covered_for_ms)?,
             misses_no_member,
         })
     }
@@ -250,8 +250,6 @@ message! {
         is_partial: bool,
     }
 }
-
-message! { (name, incarnation): (Arc<str>, u32) <=> Witness { name: Text, incarnation: u32 } }
 
 message! {
     BackupStatus <=> BackupStatus {

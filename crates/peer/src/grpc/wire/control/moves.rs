@@ -133,7 +133,7 @@ impl Format for proto::Changes {
 message! {
     (SplitPoint { since, from, is_recorded }, slots): (SplitPoint, SlotSet) <=> SplitPoint {
         since: Required<Version>,
-        from: Option<proto::Witness>,
+        from: Option<proto::NodeRun>,
         is_recorded: bool,
         slots: SlotNumbers,
     }

@@ -75,15 +75,15 @@ fn previous_owners_are_named_while_only_leavers_have_yet_to_answer() {
 
 #[test]
 fn previous_owner_that_was_still_recovering_is_a_witness_once_its_sources_had_all_records() {
-    for (by_first, is_witness) in [(&[][..], true), (&["first"], false), (&["first", "x"], false)] {
+    for (by_first, is_known_releaser) in [(&[][..], true), (&["first"], false), (&["first", "x"], false)] {
         for order in [[0, 1], [1, 0]] {
             let mut sources = joiner(&["x", "middle"], &[]);
             let replies = [("first", by_first), ("middle", &["first", "middle"])];
             for (name, missing) in order.map(|index| replies[index]) {
-                assert!(!sources.has_witness());
+                assert!(!sources.has_known_releaser());
                 sources.mark_responded(&name.into(), names(missing).into_iter().collect());
             }
-            assert_eq!(sources.has_witness(), is_witness, "{by_first:?} {order:?}");
+            assert_eq!(sources.has_known_releaser(), is_known_releaser, "{by_first:?} {order:?}");
         }
     }
 }

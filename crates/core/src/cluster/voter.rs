@@ -1,4 +1,4 @@
-//! [`QuorumWitness`] remembers what this node has promised its peers under `min_members` (Q1 to Q3).
+//! [`QuorumVoter`] remembers what this node has promised its peers under `min_members` (Q1 to Q3).
 //!
 //! Any two quorums share a node. So among the nodes that consent to a takeover, one knows whether the previous owner
 //! may still be serving. Likewise, among the nodes that later vouch for that owner, one knows of the takeover.
@@ -29,7 +29,7 @@ const VOUCHED_RETENTION: Duration = Duration::from_secs(120);
 /// A node's name and incarnation.
 pub(crate) type NodeRun = (Arc<str>, u32);
 
-pub(crate) struct QuorumWitness {
+pub(crate) struct QuorumVoter {
     started_at: Moment,
     vouches: Mutex<BTreeMap<NodeRun, LastVouch>>,
     /// The consents of this run.
@@ -46,7 +46,7 @@ pub(crate) struct LastVouch {
     pub(crate) reading: HybridTime,
 }
 
-impl QuorumWitness {
+impl QuorumVoter {
     pub(super) fn new(now: Moment) -> Self {
         Self { started_at: now, vouches: Mutex::default(), takeovers: Mutex::default(), log: OnceLock::new() }
     }

@@ -1,4 +1,4 @@
-//! [`Reunion`] keeps the cache of a group with an origin when a node returns that has served on its own (M2).
+//! [`SplitHealer`] keeps the cache of a group with an origin when a node returns after serving on its own (M2).
 //!
 //! That node has taken over every slot, so any entry of the other nodes may be outdated. But it has recorded the keys
 //! that it has changed. An owner therefore sets its entries aside, and stores all but those keys again once it has its
@@ -38,7 +38,7 @@ const RESTORE_TIME_MAX: Duration = Duration::from_secs(2);
 
 type RankedEntry = (Hit, EvictionRank);
 
-pub(crate) struct Reunion {
+pub(crate) struct SplitHealer {
     cluster: Arc<Cluster>,
     ownership: Arc<SlotOwnership>,
     cache: Arc<LocalCache>,
@@ -69,7 +69,7 @@ struct SparedEntries {
 }
 
 /// The side of the node that may be cut off. Every node plays it, because none can tell a cut from a peer's crash.
-impl Reunion {
+impl SplitHealer {
     /// Returns `None` for a group without an origin, and for one that a quorum or proofs keep to one owner.
     pub(super) fn new(
         host: &GroupHost,
@@ -143,7 +143,7 @@ impl Reunion {
 }
 
 /// The owner's side.
-impl Reunion {
+impl SplitHealer {
     /// Called before `slots` are purged. Returns those that still have to be.
     pub(super) fn prepare_purge(&self, slots: &SlotSet, kept: &PurgeExemptions) -> SlotSet {
         let mut purged = slots.clone();
