@@ -73,6 +73,6 @@ fn open(node: &Node, deployment: Deployment, count: usize) -> Group {
 }
 
 fn is_at_rest(group: &Group) -> bool {
-    let has_copies = group.copy_stats().is_none_or(|stats| stats.slots_without_copy == 0);
+    let has_copies = group.copies().is_none_or(|copies| copies.stats().slots_without_copy == 0);
     group.node().is_settled() && group.node().has_no_moving_slots() && has_copies
 }

@@ -86,7 +86,7 @@ impl Owner {
             asked_as: ReceiverRole::Owner,
             deadline: Instant::now() + TIMEOUT,
         };
-        match self.setup.group.serve_all(vec![request], Protocol::Grpc).pop() {
+        match self.setup.group.server().serve_all(vec![request], Protocol::Grpc).pop() {
             Some(ServeResult::Now(Ok(PeerResponse::Found { value: Some(_), lease, .. }))) => lease.is_some(),
             _ => panic!("{key} is cached but was not served"),
         }

@@ -91,12 +91,12 @@ impl Edit {
 
     pub(crate) async fn send(self, group: &Group, key: &[u8]) -> std::result::Result<EditReplies, Error> {
         let (key, timeout) = (Key::copy_from(key)?, group.default_timeout());
-        Ok(EditReplies::new(group.edit(&key, NAME, self.steps.into(), timeout).await?))
+        Ok(EditReplies::new(group.edits().edit(&key, NAME, self.steps.into(), timeout).await?))
     }
 
     /// Returns `None` if this node has to get the value and run the commands itself.
     pub(crate) async fn read(self, group: &Group, key: &[u8]) -> Option<EditReplies> {
-        group.read_at_owner(Key::copy_from(key).ok()?, NAME, self.steps.into()).await.map(EditReplies::new)
+        group.edits().read_at_owner(Key::copy_from(key).ok()?, NAME, self.steps.into()).await.map(EditReplies::new)
     }
 }
 

@@ -48,7 +48,7 @@ pub(crate) async fn wait_for_room<'a>(
     (group, key): (&Group, &[u8]),
     request_len: usize,
 ) -> Result<Option<TransitRoom<'a>>> {
-    if request_len <= FREE_LEN_MAX || !group.is_forwarded(key) {
+    if request_len <= FREE_LEN_MAX || !group.cache().is_forwarded(key) {
         return Ok(None);
     }
     let Transit { units, units_max } = &server.transit;

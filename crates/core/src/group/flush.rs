@@ -24,7 +24,8 @@ use crate::{
     store::TagList,
 };
 
-pub(crate) struct FlushPath {
+/// The steps before and after the flush of a group's write-behind records.
+pub struct FlushPath {
     cluster: Arc<Cluster>,
     gate: Arc<SlotGate>,
     cache: Arc<LocalCache>,
@@ -47,8 +48,11 @@ impl FlushPath {
         }
     }
 
-    /// Acquires a permit for one flush, once this node is sure that it still owns its keys (A1).
-    pub(super) fn origin_turn(self: &Arc<Self>) -> BoxFuture<'static, Box<dyn Any + Send>> {
+    /// Acquires a permit for one origin request, from the same limit as loads. Dropping the returned value releases it.
+    ///
+    /// If this node was paused, it also checks here whether a peer has taken over its keys (A1). So choose the writes
+    /// to flush only after acquiring the permit. A node gets none without a quorum, or once it has stopped.
+    pub fn origin_turn(self: &Arc<Self>) -> BoxFuture<'static, Box<dyn Any + Send>> {
         let this = self.clone();
         Box::pin(async move {
             let permit = match this.origin.get() {
@@ -66,8 +70,13 @@ impl FlushPath {
         })
     }
 
-    /// Persists the outcomes of flushed writes, and invalidates the keys whose cached bytes the origin may not have.
-    pub(super) async fn settle(&self, settlements: Vec<Settlement>) -> Result<(), Error> {
+    /// Persists the outcomes of flushed writes. The next write of these keys may be flushed only after this succeeds
+    /// (B2, B5).
+    ///
+    /// # Errors
+    ///
+    /// Returns an [`Error`] if the outcomes did not reach enough disks. The caller must report them again.
+    pub async fn settle(&self, settlements: Vec<Settlement>) -> Result<(), Error> {
         let doubtful = self.journal.settle(settlements).await?;
         // Invalidate last. While the record exists, a get would cache it again.
         join_all(doubtful.iter().map(|settlement| self.invalidate(settlement))).await;

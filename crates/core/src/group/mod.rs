@@ -52,7 +52,9 @@
 //!
 //! # Parts and paths
 //!
-//! [`Group`] (`handle/`) only passes calls on. The work is done by *paths*, and the state is in *parts* (`parts.rs`).
+//! [`Group`] (`handle/`) only passes users' calls on. The work is done by *paths*, and the state is in *parts*
+//! (`parts.rs`). Larder's own code calls those directly, as in `group.feed().failure()`.
+//!
 //! Each type holds just the parts that it needs, and only types that are listed before it. `cargo xtask tidy` checks
 //! the order.
 //!
@@ -96,14 +98,14 @@ mod errors;
 mod events;
 pub(crate) mod feed;
 mod fetch;
-mod fill;
+pub(crate) mod fill;
 mod fingerprint;
-mod flush;
+pub(crate) mod flush;
 mod handle;
 mod healer;
 mod host;
 mod hot;
-mod insight;
+pub(crate) mod insight;
 pub(crate) mod invalidation;
 mod issuer;
 pub(crate) mod journal;
@@ -111,15 +113,15 @@ mod limits;
 mod marks;
 mod merge;
 pub(crate) mod moves;
-mod origin_calls;
-mod parts;
-mod read;
+pub(crate) mod origin_calls;
+pub(crate) mod parts;
+pub(crate) mod read;
 pub(crate) mod registry;
 pub(crate) mod scan;
 #[cfg(test)]
 mod tests;
 mod ticket_calls;
-mod unreadable;
+pub(crate) mod unreadable;
 pub(crate) mod write;
 mod write_state;
 
@@ -141,7 +143,7 @@ pub use self::{
 pub(crate) use self::{
     editor::Editors,
     errors::unknown_group_error,
-    handle::{gather, largest, saved_values, snapshot, spans, sweep},
+    handle::{largest, saved_values, snapshot, spans, sweep},
     host::GroupHost,
     journal::{CoverageLease, RecordDurability, RecordStats, Replicas, unconfirmed_replica_error},
     parts::GroupWriteMode,

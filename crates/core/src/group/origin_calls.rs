@@ -25,13 +25,14 @@ use crate::{
     message::{EntryPage, PeerWrite, SaltedSource, WriteOp},
     origin::{BreakerVerdict, CallPermit, LoadContext, LoadPermit, Origin, OriginCall, OriginLimits, OriginValue},
     ports::{loader::KeySpelling, origin_store::Applied, query_feed::QueryFeed},
-    stats::OriginStats,
+    stats::{Failures, OriginStats},
     store::{Mark, TagList},
     support::CRC_64,
     trace::{SpanHandle, within},
 };
 
-pub(super) struct OriginCalls {
+/// A group's calls of its origin, if it has one.
+pub struct OriginCalls {
     cluster: Arc<Cluster>,
     cache: Arc<LocalCache>,
     origin: Option<Origin>,
@@ -57,8 +58,54 @@ impl OriginCalls {
 
     /// Returns whether puts and deletes are written through to the origin.
     #[inline]
-    pub(super) fn is_writable(&self) -> bool {
+    pub fn writes_through(&self) -> bool {
         self.get().is_some_and(Origin::is_writable)
+    }
+
+    /// Returns whether the ttl of a put ends the key's life at the origin too. A flush could come after that time.
+    #[must_use]
+    pub fn writes_expiry_through(&self) -> bool {
+        self.get().is_some_and(Origin::applies_expiry)
+    }
+
+    /// Returns whether the origin's keys are [paths with queries](crate::Loader::has_queries_in_keys).
+    #[must_use]
+    pub fn has_queries_in_keys(&self) -> bool {
+        self.get().is_some_and(Origin::has_queries_in_keys)
+    }
+
+    /// Returns why keys may have spellings that the group can't tell from other keys, unless its clients use only one.
+    #[must_use]
+    pub fn unknown_spellings(&self) -> Option<&'static str> {
+        self.get()?.loader().unknown_spellings().filter(|_| !self.cache.config().has_one_spelling)
+    }
+
+    /// Returns the names of the cookies that have lately kept one of the origin's responses from being cached.
+    #[must_use]
+    pub fn blocking_cookies(&self) -> Option<String> {
+        self.get()?.loader().blocking_cookies()
+    }
+
+    /// Returns the number of origin requests in flight.
+    #[must_use]
+    pub fn in_flight(&self) -> usize {
+        self.get().map_or(0, Origin::in_flight)
+    }
+
+    /// Returns the failed loads and writes that the origin did not blame on their key or value.
+    #[must_use]
+    pub fn failures(&self) -> Option<&Failures> {
+        self.get().map(|origin| &origin.log.failures)
+    }
+
+    /// Returns what identifies the group's origin and its current secrets in a snapshot. It is empty without an origin.
+    #[must_use]
+    pub fn identity(&self) -> Vec<u8> {
+        let Some(origin) = self.get() else { return Vec::new() };
+        let mut identity = b"loader ".to_vec();
+        identity.extend(self.definition_id().into_iter().flat_map(u64::to_le_bytes));
+        identity.extend(origin.loader().source_id(0).unwrap_or_default());
+        identity
     }
 
     /// Returns how many keys one request may have.
@@ -152,7 +199,7 @@ impl OriginCalls {
     /// can't be told from another key (G9).
     pub(super) fn may_miss_changes(&self, key: &Key) -> bool {
         self.get().is_some_and(|origin| origin.loader().has_unknown_spellings(key))
-            && (self.is_writable() || self.cache.writes_behind() || self.has_feed.load(Ordering::Acquire))
+            && (self.writes_through() || self.cache.writes_behind() || self.has_feed.load(Ordering::Acquire))
             && !self.cache.config().has_one_spelling
     }
 

@@ -21,11 +21,14 @@ use super::{
     write_state::WriteState,
 };
 use crate::{
-    Loader, Store,
-    cluster::Cluster,
-    message::TIMEOUT_MAX,
+    Error, ErrorKind, Key, Loader, Store, View,
+    cluster::{Cluster, NodeRun},
+    message::{BackupOp, BackupReply, EntryPage, MoveOp, MoveReply, SourceId, TIMEOUT_MAX},
     origin::Origin,
-    ownership::{SlotGate, SlotOwnership},
+    ownership::{PurgeExemptions, SlotGate, SlotOwnership},
+    placement::SlotSet,
+    store::{SweepTally, Tier},
+    types::Refusal,
 };
 
 /// The time that a request needs besides a call of the origin.
@@ -43,28 +46,29 @@ pub(crate) enum GroupWriteMode {
     Behind(Arc<dyn Replicas>),
 }
 
-pub(super) struct GroupParts {
+/// The state of a group, and the steps that change several of its parts together.
+pub struct GroupParts {
     pub(super) default_timeout: Duration,
     /// Whether puts may change the cache without reaching the origin.
     pub(super) is_cache_aside: bool,
-    pub(super) node: NodeHandle,
+    pub(crate) node: NodeHandle,
     pub(super) cluster: Arc<Cluster>,
     pub(super) gate: Arc<SlotGate>,
     pub(super) ownership: Arc<SlotOwnership>,
     pub(super) cache: Arc<LocalCache>,
     pub(super) origin: Arc<OriginCalls>,
     pub(super) journal: Arc<GroupJournal>,
-    pub(super) marks: Arc<GroupMarks>,
+    pub(crate) marks: Arc<GroupMarks>,
     /// `None` unless the group keeps second copies.
     pub(super) copies: Option<Arc<GroupCopies>>,
-    pub(super) moves: Arc<GroupMoves>,
+    pub(crate) moves: Arc<GroupMoves>,
     /// `None` unless two sides of a split can have values that exist nowhere else.
     pub(super) merger: Option<SplitMerger>,
     pub(super) healer: Option<SplitHealer>,
-    pub(super) write_state: Arc<WriteState>,
+    pub(crate) write_state: Arc<WriteState>,
     pub(super) admission: Arc<GroupAdmission>,
     pub(super) completer: Arc<LoadCompleter>,
-    pub(super) hot_copies: Arc<HotCopies>,
+    pub(crate) hot_copies: Arc<HotCopies>,
     pub(super) issuer: Arc<TicketIssuer>,
     pub(super) spans: Arc<GroupSpans>,
     pub(super) curve: Arc<CurveCounters>,
@@ -131,5 +135,103 @@ impl GroupParts {
             write_state,
             admission,
         }
+    }
+
+    /// Like [`set_config`](crate::Group::set_config), for the hidden fields too.
+    pub fn update_config(&self, change: impl FnOnce(&mut GroupConfig)) -> Result<(), Error> {
+        self.cache.settings().update(change, self.cache.store())?;
+        loop {
+            let view = self.cluster.view();
+            self.origin.resize_limit(&view);
+            // Retry if the view changed, or we could overwrite the limit that was computed for the newer view.
+            if self.cluster.peek_view().number() == view.number() {
+                return Ok(());
+            }
+        }
+    }
+
+    /// Handles a new member list. Running fetches of keys that this node lost or gained may no longer cache their
+    /// results (W3, W4). The node's share of `origin_budget` is recomputed.
+    pub(crate) fn change_view(&self, old: &View, new: &View) {
+        let moved = |key: &Key| {
+            let slot = self.cache.slot_of(key);
+            old.is_mine(slot, key.as_bytes()) != new.is_mine(slot, key.as_bytes())
+        };
+        self.cache.detach_where(moved);
+        self.origin.resize_limit(new);
+    }
+
+    /// Drops the cached entries in `slots`, except for the slots that `kept` exempts for this kind of group. Values
+    /// that may exist nowhere else are saved first.
+    pub(crate) fn purge(&self, slots: &SlotSet, kept: &PurgeExemptions) {
+        let dropped = match &self.healer {
+            Some(healer) => healer.prepare_purge(slots, kept),
+            None => self.cache.unexempted(slots, kept),
+        };
+        if dropped.is_empty() {
+            return;
+        }
+        let whole = if let Some(copies) = &self.copies {
+            copies.prepare_purge(&dropped)
+        } else {
+            self.moves.give_up(&dropped);
+            dropped.clone()
+        };
+        if let Some(merger) = &self.merger {
+            merger.prepare_purge(&dropped, &whole.intersection(&kept.contested));
+        }
+        let is_kept = |tier| kept.keeps_stand_in_copies && tier == Tier::StandIn;
+        self.cache.store().drop_where(|slot, tier| dropped.contains(slot) && !is_kept(tier));
+    }
+
+    /// Handles a request from the run `from` of a peer about the group's copies.
+    pub(crate) async fn handle_backup(&self, from: NodeRun, op: BackupOp) -> Result<BackupReply, Error> {
+        self.copies_for(&from)?.handle(from, op).await
+    }
+
+    /// Handles a request of the run `from`, which has acquired slots.
+    pub(crate) async fn handle_move(&self, from: &NodeRun, op: MoveOp) -> Result<MoveReply, Error> {
+        Ok(match op {
+            MoveOp::Locate { term, slots } => MoveReply::Handed(self.copies_for(from)?.hand_over(term, &slots).await?),
+            MoveOp::Fetch(source, request) => {
+                let (page, next) = match source {
+                    SourceId::Release(term) => self.moves.page_of_release(term, request).await?,
+                    SourceId::Copy(label) => self.copies_for(from)?.page_of_copy(label, request)?,
+                };
+                MoveReply::Page(page, next)
+            }
+            MoveOp::Finish { term, slots } => {
+                self.moves.finish_offer(term, &slots);
+                MoveReply::Page(EntryPage::default(), None)
+            }
+            MoveOp::Changes { slots, after } => {
+                let page = self.merger.as_ref().map(|merger| merger.report_changes(&slots, after.as_ref()));
+                let page = page.or_else(|| Some(self.healer.as_ref()?.report_changes(from, &slots, after.as_ref())));
+                MoveReply::Changes(page.unwrap_or_default())
+            }
+        })
+    }
+
+    /// Returns the copies for a peer's request, and notes which run of that peer relies on them.
+    fn copies_for(&self, from: &NodeRun) -> Result<&GroupCopies, Error> {
+        let copies = self
+            .copies
+            .as_deref()
+            .ok_or_else(|| Refusal::NoCopies.error(ErrorKind::Invalid, "the group has no copies"))?;
+        copies.hear_run(from);
+        Ok(copies)
+    }
+
+    /// Scans up to `entries_max` entries and frees the expired ones. Returns what it has found in the group's own
+    /// store, and among the copies.
+    pub fn sweep(&self, entries_max: usize) -> (SweepTally, SweepTally) {
+        let now = self.cache.now();
+        self.cache.tickets().sweep(now);
+        self.counters.hot_keys.maintain(now);
+        self.curve.update(now);
+        let copies = self.copies.as_deref().map(|copies| copies.sweep(now, entries_max)).unwrap_or_default();
+        self.merger.iter().for_each(|merger| merger.sweep(now));
+        self.healer.iter().for_each(|healer| healer.sweep(now));
+        (self.cache.store().sweep_and_tally(now, entries_max), copies)
     }
 }

@@ -42,7 +42,7 @@ const PAGE_EXAMINED_MAX: u32 = 4 * REPLY_EXAMINED_MAX;
 /// How long a call retries an owner that is unreachable or has another view. Views normally agree much sooner.
 const RETRY_PERIOD: Duration = Duration::from_secs(2);
 
-/// A part of a group's keys, from `Group::scan_within`.
+/// A part of a group's keys, from `KeyScanner::scan`.
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub struct ScanPage {
@@ -62,7 +62,7 @@ pub enum ScanReach {
 }
 
 /// Runs the scans of this node's callers, and answers those of its peers.
-pub(crate) struct KeyScanner {
+pub struct KeyScanner {
     cluster: Arc<Cluster>,
     gate: Arc<SlotGate>,
     moves: Arc<GroupMoves>,
@@ -79,7 +79,21 @@ impl KeyScanner {
         }
     }
 
-    pub(crate) async fn scan(
+    /// Returns the next page of the keys that start with `prefix` and have a fresh value at their owner. Only keys
+    /// within `reach` count. Start with cursor 0, and continue until a page's cursor is 0. Nothing is loaded, and
+    /// the eviction order does not change.
+    ///
+    /// `count` is a hint: a page may have fewer keys, or a few hundred more. A key that is cached throughout the scan
+    /// is returned, and more than once only if the owners change. A group with an origin may omit entries that are
+    /// being handed off.
+    ///
+    /// # Errors
+    ///
+    /// - [`ErrorKind::OwnerUnreachable`](crate::ErrorKind::OwnerUnreachable) or
+    ///   [`ErrorKind::TimedOut`](crate::ErrorKind::TimedOut) if an owner does not answer. `cursor` stays valid.
+    /// - [`ErrorKind::Invalid`](crate::ErrorKind::Invalid) if an owner runs an older version, or the peer transport is
+    ///   HTTP.
+    pub async fn scan(
         &self,
         reach: ScanReach,
         cursor: u64,
@@ -123,7 +137,12 @@ impl KeyScanner {
         }
     }
 
-    pub(crate) async fn count_keys(&self, reach: ScanReach, prefix: &[u8], timeout: Duration) -> Result<u64, Error> {
+    /// Counts the keys that a [scan](Self::scan) would return. Every owner examines all its entries for this.
+    ///
+    /// # Errors
+    ///
+    /// As for [`scan`](Self::scan). It also times out if a handoff does not end in time.
+    pub async fn count_keys(&self, reach: ScanReach, prefix: &[u8], timeout: Duration) -> Result<u64, Error> {
         let (retry_until, deadline) = deadlines(timeout);
         let mut backoff = Backoff::default();
         loop {

@@ -42,7 +42,7 @@ const RELOADS_MAX: u32 = 2;
 const SUBSTITUTE_TTL_MAX: Duration = Duration::from_secs(10);
 
 /// Replaces the values that callers on this node cannot decode.
-pub(super) struct Substitutes {
+pub struct Substitutes {
     cluster: Arc<Cluster>,
     cache: Arc<LocalCache>,
     origin: Arc<OriginCalls>,
@@ -65,7 +65,14 @@ impl Substitutes {
         }
     }
 
-    pub(super) fn replace_unreadable<'a>(
+    /// Replaces an `answer` whose value is not readable, in a group with an origin. Unless `may_substitute`, only a
+    /// value from the owner will do.
+    ///
+    /// # Errors
+    ///
+    /// As for [`get`](crate::Group::get), and a retryable error if the value may be an unflushed write or nothing may
+    /// replace it.
+    pub fn replace_unreadable<'a>(
         self: &'a Arc<Self>,
         key: &'a [u8],
         mut answer: Answer,
@@ -102,8 +109,12 @@ impl Substitutes {
         Box::pin(self.cluster.runtime().run(|| as_request(replace())))
     }
 
-    /// Reports a value to its owner without replacing it, and fails if it may be an unflushed write.
-    pub(super) async fn check_flushed(&self, key: &[u8], version: Version) -> Result<(), Error> {
+    /// Reports the value with this `version` to its owner as unreadable, and loads nothing.
+    ///
+    /// # Errors
+    ///
+    /// Fails with a retryable error if the value may be an unflushed write.
+    pub async fn check_flushed(&self, key: &[u8], version: Version) -> Result<(), Error> {
         let key = Key::copy_from(key)?;
         let report = || async {
             let deadline = Instant::now() + self.default_timeout;
@@ -113,8 +124,12 @@ impl Substitutes {
         reply.map(drop).map_err(|_| unflushed_error())
     }
 
-    /// Loads `key` for one caller, whatever its owner holds.
-    pub(super) async fn load_uncached(&self, key: &[u8]) -> Result<Option<Value>, Error> {
+    /// Returns what the origin holds for `key`, which may be older than an unflushed write, and caches nothing.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the load does.
+    pub async fn load_uncached(&self, key: &[u8]) -> Result<Option<Value>, Error> {
         let key = Key::copy_from(key)?;
         let load = || async {
             self.origin.check_not_loading(key.as_bytes())?;

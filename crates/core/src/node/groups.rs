@@ -21,6 +21,7 @@ use parking_lot::RwLock;
 use super::{Node, NodeInner, inherited::resume_invalidations};
 use crate::{
     Error, ErrorKind, GroupsExpected, Loader, Locks, Store,
+    group::registry::if_known_as,
     group::{
         Consistency, Group, GroupConfig, GroupHost, GroupWriteMode,
         cache::{plain_name_of, sharding::ENCLOSED_NAME_LEN_MAX},
@@ -96,7 +97,7 @@ impl Node {
     }
 
     pub(super) fn group_for_peer(&self, peer_name: &str) -> Result<Group, Error> {
-        self.group(plain_name_of(peer_name))?.if_known_as(peer_name)
+        if_known_as(self.group(plain_name_of(peer_name))?, peer_name)
     }
 
     /// Opens a group. Without a loader, the group contains only the values put into it.
@@ -202,8 +203,8 @@ impl Node {
         Ok(group)
     }
 
-    /// Offers `editor` to the [edits](Group::edit) of all groups, in place of any editor with the same name. The node
-    /// keeps it, so an editor that holds the node or a group keeps them from being freed.
+    /// Offers `editor` to the [edits](crate::internal::EditPath::edit) of all groups, in place of any editor with the
+    /// same name. The node keeps it, so an editor that holds the node or a group keeps them from being freed.
     pub fn add_editor(&self, editor: Arc<dyn Editor>) {
         self.0.editors.add(editor);
     }
@@ -242,6 +243,6 @@ impl Group {
     #[must_use]
     #[expect(clippy::expect_used, reason = "only `register_group` creates groups")]
     pub fn node(&self) -> &Node {
-        self.host().downcast_ref().expect("a group's host is a node")
+        self.parts().node.downcast_ref().expect("a group's host is a node")
     }
 }

@@ -32,7 +32,7 @@ pub(super) fn resume_invalidations(group: &Group, mut backlog: Vec<PendingInvali
     for pending in &mut backlog {
         pending.age = Duration::from_millis(now_ms.saturating_sub(pending.cutoff.wall_ms()));
     }
-    if let Err(error) = group.adopt_invalidations(backlog) {
+    if let Err(error) = group.courier().adopt(backlog) {
         tracing::error!(group = %group.name(), %error, "the last run's invalidations are lost: invalidate the group");
     }
 }

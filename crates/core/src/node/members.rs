@@ -72,7 +72,7 @@ impl Node {
         // In this order, a group that opens meanwhile is reported twice instead of not at all.
         let mut pending = self.0.inherited.of_group(plain_name_of(group));
         if let Ok(group) = self.group_for_peer(group) {
-            pending.extend(group.pending_invalidations());
+            pending.extend(group.courier().pending());
         }
         AbsenceReport { is_complete: slots.is_some(), slots: slots.unwrap_or_default(), pending }
     }

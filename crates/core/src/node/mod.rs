@@ -179,7 +179,8 @@ impl Node {
     /// Returns the slot, owner and stand-in of a key in `group`.
     #[must_use]
     pub fn place(&self, group: &str, key: &[u8]) -> KeyPlace {
-        let slot = self.group(group).map_or_else(|_| Slot::of(group, key), |group| Slot::of(group.peer_name(), key));
+        let slot =
+            self.group(group).map_or_else(|_| Slot::of(group, key), |group| Slot::of(group.cache().peer_name(), key));
         let view = self.0.cluster.peek_view();
         let name = |member: Option<&Member>| member.map(|member| member.name.clone());
         KeyPlace { slot, owner: name(view.owner(slot, key)), stand_in: name(view.stand_in(slot, key)) }

@@ -8,6 +8,7 @@ use tokio::time::Instant;
 use super::{Node, cluster_locks::REPLY_TIME_MAX};
 use crate::{
     Error, ErrorKind, Group, Key, PeerService, Version,
+    group::registry::if_known_as,
     group::{
         TIMEOUT_MAX,
         cache::{KeyLayout, plain_name_of},
@@ -33,7 +34,7 @@ impl NodePeerService {
     fn serve_group_batch(&self, requests: Vec<ReceivedGet>) -> Vec<ServeResult> {
         let Some(first) = requests.first() else { return Vec::new() };
         match self.node.group_for_peer(&first.group) {
-            Ok(group) if !self.is_isolated() => group.serve_all(requests, self.protocol),
+            Ok(group) if !self.is_isolated() => group.server().serve_all(requests, self.protocol),
             Err(error) if !self.node.0.groups.is_expecting_groups() => {
                 requests.iter().map(|_| ServeResult::Now(Err(error.clone()))).collect()
             }
@@ -54,7 +55,7 @@ impl NodePeerService {
             if matches!(request.asked_as, ReceiverRole::Owner | ReceiverRole::OwnerByStandIn) {
                 gate.wait_for_readmission(request.deadline).await;
             }
-            group.await?.serve(request, protocol).await
+            group.await?.server().serve(request, protocol).await
         })
     }
 
@@ -90,7 +91,7 @@ impl NodePeerService {
     fn handle_revoke(&self, group: &str, key: &Key) -> Result<(), Error> {
         let is_expected = self.node.0.groups.is_expecting_groups();
         match self.node.group_for_peer(group) {
-            Ok(group) => group.hot_copies().handle_revoke(key),
+            Ok(group) => group.parts().hot_copies.handle_revoke(key),
             Err(_) if is_expected => {}
             Err(error) => return Err(error),
         }
@@ -130,7 +131,9 @@ impl NodePeerService {
 impl PeerService for NodePeerService {
     fn serve_get(&self, request: ReceivedGet) -> BoxFuture<'_, Result<PeerResponse, Error>> {
         match self.node.group_for_peer(&request.group) {
-            Ok(group) if !self.is_isolated() => Box::pin(async move { group.serve(request, self.protocol).await }),
+            Ok(group) if !self.is_isolated() => {
+                Box::pin(async move { group.server().serve(request, self.protocol).await })
+            }
             _ => self.serve_once_ready(request),
         }
     }
@@ -161,7 +164,7 @@ impl PeerService for NodePeerService {
             let len = rest.as_slice().iter().take_while(|(request, _)| request.group == first.group).count();
             let (group, run) = (self.node.group_for_peer(&first.group), rest.by_ref().take(len));
             replies.append(&mut match group {
-                Ok(group) if !self.is_isolated() => group.paths().server.serve_all_traced(run.collect(), self.protocol),
+                Ok(group) if !self.is_isolated() => group.server().serve_all_traced(run.collect(), self.protocol),
                 _ => self.serve_group_batch(run.map(|(request, _)| request).collect()),
             });
         }
@@ -171,7 +174,7 @@ impl PeerService for NodePeerService {
     fn write(&self, request: PeerWrite) -> BoxFuture<'_, Result<Option<Version>, Error>> {
         Box::pin(async move {
             let group = self.group_once_ready(&request.group, request.deadline).await?;
-            group.serve_write(request, self.protocol).await.map(Some)
+            group.writes().serve_write(request, self.protocol).await.map(Some)
         })
     }
 
@@ -229,11 +232,11 @@ impl PeerService for NodePeerService {
                 }
                 ControlCall::Edit(call) => {
                     let group = self.group_once_ready(&call.group, call.deadline).await?;
-                    ControlReply::Edit(group.paths().edits.serve_edit(&call, self.protocol).await?)
+                    ControlReply::Edit(group.edits().serve_edit(&call, self.protocol).await?)
                 }
                 ControlCall::Scan(request) => {
                     let group = self.group_once_ready(&request.group, Instant::now() + TIMEOUT_MAX).await?;
-                    ControlReply::Scan(group.paths().scanner.serve_scan(&request).await?)
+                    ControlReply::Scan(group.scanner().serve_scan(&request).await?)
                 }
                 ControlCall::Lock(call) => {
                     node.0.gate.wait_for_readmission(Instant::now() + REPLY_TIME_MAX).await;
@@ -243,7 +246,7 @@ impl PeerService for NodePeerService {
                 // of every version that this node has issued or seen.
                 ControlCall::Clock => ControlReply::Clock { reading: node.0.cluster.next_version().reading() },
                 ControlCall::Raise { group, marks, to } => {
-                    node.group_for_peer(&group)?.marks().confirm_invalidation(&marks, to)?;
+                    node.group_for_peer(&group)?.parts().marks.confirm_invalidation(&marks, to)?;
                     ControlReply::Raised
                 }
                 ControlCall::Marks { group, marks, page, since } => {
@@ -251,10 +254,10 @@ impl PeerService for NodePeerService {
                     // for it to join.
                     node.0.cluster.note_marks_fetched_by(&from);
                     let own = node.group(plain_name_of(&group))?;
-                    if *own.peer_name() != group {
+                    if *own.cache().peer_name() != group {
                         own.cache().note_dissenter(from, KeyLayout::of_peer_name(&group));
                     }
-                    own.if_known_as(&group)?.marks().exchange(&marks, page, since)?
+                    if_known_as(own, &group)?.parts().marks.exchange(&marks, page, since)?
                 }
                 ControlCall::Replicas { view, dropped } => {
                     let server = node.0.write_behind.get().map(|replication| replication.server());
@@ -264,7 +267,7 @@ impl PeerService for NodePeerService {
                 ControlCall::Roll(entries) => ControlReply::Roll(node.handle_roll(entries)?),
                 ControlCall::Feed { group, query, syncs } => {
                     let group = node.group_for_peer(&group)?;
-                    ControlReply::Feed(Box::pin(group.paths().feed.answer(&from, query, syncs)).await?)
+                    ControlReply::Feed(Box::pin(group.feed().answer(&from, query, syncs)).await?)
                 }
                 ControlCall::Journals => ControlReply::Journals(node.replication()?.report_journal_ids().await?),
                 ControlCall::LockSlots => {
@@ -272,11 +275,11 @@ impl PeerService for NodePeerService {
                 }
                 ControlCall::Backup { group, op } => {
                     let group = node.group_for_peer(&group)?;
-                    ControlReply::Backup(Box::pin(group.handle_backup((from, incarnation), op)).await?)
+                    ControlReply::Backup(Box::pin(group.parts().handle_backup((from, incarnation), op)).await?)
                 }
                 ControlCall::Move { group, op } => {
                     let group = self.group_for_move(&group, &op).await?;
-                    ControlReply::Move(Box::pin(group.handle_move(&(from, incarnation), op)).await?)
+                    ControlReply::Move(Box::pin(group.parts().handle_move(&(from, incarnation), op)).await?)
                 }
                 ControlCall::BackupStatus => ControlReply::BackupStatus(node.0.copy_watch.status()),
                 ControlCall::Watch(call) => {
@@ -284,7 +287,7 @@ impl PeerService for NodePeerService {
                 }
                 ControlCall::Stopping => node.handle_stop_notice(from),
                 ControlCall::AdoptInvalidations { group, pending } => {
-                    node.group_for_peer(&group)?.adopt_invalidations(pending)?;
+                    node.group_for_peer(&group)?.courier().adopt(pending)?;
                     ControlReply::Confirmed
                 }
                 ControlCall::Absence { group, last_run } => {

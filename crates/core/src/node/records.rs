@@ -79,7 +79,7 @@ impl Node {
         replication.open_group(name, || {
             let group =
                 self.register_group(name, config, Some(loader), GroupWriteMode::Behind(replication.clone()), prepare)?;
-            replication.records().open(&group, group.paths().flushes.metered_store(store), write_delay);
+            replication.records().open(&group, group.flushes().metered_store(store), write_delay);
             Ok(group)
         })
     }

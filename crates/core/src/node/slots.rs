@@ -3,7 +3,7 @@
 use std::sync::atomic::Ordering;
 
 use super::Node;
-use crate::{Error, Group};
+use crate::Error;
 
 #[doc(hidden)]
 impl Node {
@@ -100,7 +100,7 @@ impl Node {
     /// equally.
     #[must_use]
     pub fn has_established_authority(&self) -> bool {
-        self.0.authority.is_established(|| self.0.groups.all().iter().any(Group::is_strong))
+        self.0.authority.is_established(|| self.0.groups.all().iter().any(|group| group.cache().is_strong()))
     }
 
     /// Waits until peers have claimed all of this node's slots and received their entries, including those that

@@ -109,13 +109,13 @@ impl<'a> StoppingNode<'a> {
         let peers = self.0.view().peer_names();
         let mut backlogs = Vec::new();
         for group in self.0.groups() {
-            let pending = group.pending_invalidations();
+            let pending = group.courier().pending();
             if !pending.is_empty() {
                 backlogs.push((group, pending));
             }
         }
         if !backlogs.is_empty() && !peers.is_empty() {
-            backlogs.iter().for_each(|(group, _)| group.invalidation_courier().close());
+            backlogs.iter().for_each(|(group, _)| group.courier().close());
             self.offer_backlogs(&mut backlogs, peers, deadline).await;
         }
         backlogs.into_iter().map(|(group, pending)| (group, pending.len())).collect()
@@ -140,8 +140,7 @@ impl<'a> StoppingNode<'a> {
                     None => return,
                 },
             };
-            let offers =
-                backlogs.iter().map(|(group, it)| group.invalidation_courier().hand_over(&peer, it, timeout()));
+            let offers = backlogs.iter().map(|(group, it)| group.courier().hand_over(&peer, it, timeout()));
             let mut are_taken = join_all(offers).await.into_iter();
             backlogs.retain(|_| are_taken.next() == Some(false));
         }
@@ -176,7 +175,9 @@ impl<'a> StoppingNode<'a> {
     /// those of the groups that are about to be `saved`.
     #[must_use]
     pub fn irreplaceable_values_left(&self, saved: &[Group]) -> u64 {
-        self.values_left_in(|group| !group.is_reproducible() && saved.iter().all(|it| it.name() != group.name()))
+        self.values_left_in(|group| {
+            !group.cache().is_reproducible() && saved.iter().all(|it| it.name() != group.name())
+        })
     }
 
     fn values_left_in(&self, is_counted: impl Fn(&Group) -> bool) -> u64 {

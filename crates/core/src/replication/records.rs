@@ -146,7 +146,7 @@ pub trait Records: Send + Sync + 'static {
 
     /// Registers a group whose records are flushed to `store`.
     ///
-    /// Each flush waits for a permit from `Group::origin_turn` and reports its outcome to `Group::flushed`. A
+    /// Each flush waits for a permit from `FlushPath::origin_turn` and reports its outcome to `FlushPath::settle`. A
     /// record is flushed only after [`take_up`](Self::take_up) or [`recorded`](Self::recorded) has covered it.
     fn open(&self, group: &Group, store: Arc<dyn Store>, write_delay: Duration);
 

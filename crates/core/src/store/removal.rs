@@ -48,7 +48,7 @@ impl SweepAlarm {
 
 /// What a sweep has found.
 #[derive(Clone, Copy, Default)]
-pub(crate) struct SweepTally {
+pub struct SweepTally {
     pub(crate) removed: usize,
     /// The memory of the examined entries that had expired or were invalidated.
     pub(crate) freed_bytes: u64,

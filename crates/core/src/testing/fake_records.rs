@@ -231,7 +231,7 @@ impl FakeRecords {
                 Err(UpdateError::Unreached(_) | UpdateError::Unknown(_)) => continue,
             };
             flushed += usize::from(outcome == Settled::Flushed);
-            group.flushed(vec![Settlement { key, version, how: outcome }]).await?;
+            group.flushes().settle(vec![Settlement { key, version, how: outcome }]).await?;
             let has_more = self.newest_version(&record_key).is_some();
             if !has_more {
                 self.volatile.to_flush.lock().remove(&record_key);

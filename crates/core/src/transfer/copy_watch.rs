@@ -62,7 +62,7 @@ impl CopyWatch {
         BackupStatus {
             view: self.cluster.peek_view().digest(),
             is_copying: groups.iter().filter_map(Group::copies).any(|copies| copies.is_copying()),
-            groups: groups.iter().map(|group| group.peer_name().clone()).collect(),
+            groups: groups.iter().map(|group| group.cache().peer_name().clone()).collect(),
         }
     }
 
@@ -148,7 +148,7 @@ impl CopyWatch {
     /// Returns whether a peer may still need the copies that this node keeps of `group`.
     fn is_needed(&self, group: &Group, peers: &Statuses) -> bool {
         let view = self.cluster.view();
-        let with_group = peers.iter().filter(|(_, status)| status.groups.contains(group.peer_name()));
+        let with_group = peers.iter().filter(|(_, status)| status.groups.contains(group.cache().peer_name()));
         let with_group: Vec<_> = with_group.map(|(name, _)| name.clone()).collect();
         let has_answered = |peer: &Arc<Peer>| peers.iter().any(|(name, _)| *name == peer.member().name);
         // A link knows only the state that its member had when the link was made.

@@ -97,7 +97,7 @@ impl ProofFollower {
     /// the entries of strongly consistent groups may be stale. Returns whether any are kept in doubt.
     fn handle_proof_gap(&self, is_first: bool) -> bool {
         let mut is_in_doubt = false;
-        for group in self.groups.all().iter().filter(|group| group.is_strong()) {
+        for group in self.groups.all().iter().filter(|group| group.cache().is_strong()) {
             group.cache().detach_all_flights();
             if group.has_origin() || is_first {
                 group.cache().clear_store();
@@ -138,7 +138,7 @@ impl ProofFollower {
                 let is_old = |slot: &Slot| !self.authority.has_current_release(*slot, false);
                 let old: SlotSet = Slot::all().filter(is_old).collect();
                 let mut groups = self.groups.all();
-                groups.retain(|group| group.is_strong() && !group.has_origin());
+                groups.retain(|group| group.cache().is_strong() && !group.has_origin());
                 let dropped = spawn_blocking(move || {
                     for group in groups {
                         group.cache().detach(&old);

@@ -165,7 +165,7 @@ impl Quorum {
     async fn fetch_missed_marks(&self, replies: &[(Arc<str>, Testimony)]) -> bool {
         let groups = if is_enabled(Rule::T2Lapse) { self.node.groups.all() } else { Vec::new() };
         let pairs = groups.iter().flat_map(|group| replies.iter().map(move |(peer, _)| (group, peer)));
-        fan_out(pairs, |(group, peer)| group.marks().exchange_with(peer)).all(ready).await
+        fan_out(pairs, |(group, peer)| group.parts().marks.exchange_with(peer)).all(ready).await
     }
 
     /// Drops all that this node has of `slots`, as a restart would, and claims its own among them again.

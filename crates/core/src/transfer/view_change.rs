@@ -123,9 +123,9 @@ impl ViewChanger {
         let unowned = if old.has_owners() { SlotSet::default() } else { gained.difference(&unclaimed) };
         let kept = PurgeExemptions { intact, contested: unclaimed, ..PurgeExemptions::default() };
         for group in self.groups.all() {
-            group.change_view(old, new);
+            group.parts().change_view(old, new);
             if is_enabled(Rule::W4) {
-                group.purge(gained, &kept);
+                group.parts().purge(gained, &kept);
             }
             if let Some(merger) = group.merger() {
                 merger.note_takeover(&unowned, None);
@@ -185,7 +185,7 @@ impl ViewChanger {
             let others = Slot::all().collect::<SlotSet>().difference(&self.ownership.unclaimed());
             for group in self.groups.all() {
                 group.cache().detach_all_flights();
-                group.purge(&others, &PurgeExemptions::default());
+                group.parts().purge(&others, &PurgeExemptions::default());
             }
             self.reconciler.reconcile_later(self.cluster.name().clone());
         }

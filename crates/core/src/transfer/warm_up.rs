@@ -51,7 +51,7 @@ impl WarmUp {
         }
         let all: SlotSet = Slot::all().collect();
         // Only `follow_start` can tell when the copies are complete.
-        let is_incomplete = |group: &Group| group.copies().is_some() || !group.moves().receiving(&all).is_empty();
+        let is_incomplete = |group: &Group| group.copies().is_some() || !group.parts().moves.receiving(&all).is_empty();
         !self.gate.has_all_slots(&self.cluster.view()) || self.groups.all().iter().any(is_incomplete)
     }
 
@@ -63,7 +63,7 @@ impl WarmUp {
         let has_slots = |_: &_| self.gate.has_all_slots(&self.cluster.view());
         let _in_time = timeout(LISTING_WAIT, self.ownership.wait_until(has_slots)).await;
         self.ownership.wait_until(is_serving).await;
-        let moves: Vec<_> = self.groups.all().iter().map(|group| group.moves().clone()).collect();
+        let moves: Vec<_> = self.groups.all().iter().map(|group| group.parts().moves.clone()).collect();
         for moves in moves {
             moves.wait_until_received(&Slot::all().collect()).await;
         }

@@ -146,6 +146,7 @@ impl Ord for Key {
 }
 
 impl AsRef<[u8]> for Key {
+    #[inline]
     fn as_ref(&self) -> &[u8] {
         self.as_bytes()
     }

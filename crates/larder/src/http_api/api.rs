@@ -374,7 +374,7 @@ impl NodeApi {
         } else {
             (request_headers::client_ttl(request, group.has_origin())?, content::media_type(request))
         };
-        let (through, behind) = (group.writes_through(), group.writes_behind());
+        let (through, behind) = (group.origin().writes_through(), group.cache().writes_behind());
         if group.has_origin() && !through && !behind && !write.is_forwarded {
             // Reject before reading the body. The core makes the same check for writes from other sources.
             return Err(Problem::new(

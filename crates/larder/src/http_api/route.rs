@@ -280,7 +280,7 @@ pub fn unknown_path() -> Problem {
 #[inline]
 pub(super) fn key<'a>(group: &Group, target: KeyPath<'a>, uri: &Uri) -> Result<Cow<'a, [u8]>, Problem> {
     match uri.query() {
-        Some(query) if group.has_queries_in_keys() => {
+        Some(query) if group.origin().has_queries_in_keys() => {
             Ok([&decode(target.key)?, &b"?"[..], query.as_bytes()].concat().into())
         }
         _ => decode(reject_query(target.key, uri)?),

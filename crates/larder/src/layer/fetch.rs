@@ -75,7 +75,7 @@ impl PageRequest {
         if let Some(resumed) = ResumedByDate::of(&self.cache, &sent.headers) {
             sent.extensions.insert(resumed);
         }
-        let called = CallTime { wall_ms: self.cache.now_ms(), reading: self.cache.group.clock_reading() };
+        let called = CallTime { wall_ms: self.cache.now_ms(), reading: self.cache.group.cache().clock_reading() };
         // Each miss moves this future, so the call is pinned in place, and the rarer paths are boxed.
         let mut result = self.watch_call(pin!(handler.call(sent)), writer.as_mut(), stored.as_ref()).await;
         if let Ok(response) = &mut result {

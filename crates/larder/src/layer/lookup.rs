@@ -191,7 +191,7 @@ impl CacheLayer {
                     self.shared.seen.note_refused(key, MissReason::RulesChanged);
                 }
                 // The store dates a put from its arrival, so it misses a purge made while the handler ran.
-                if is_retired || self.group.is_invalidated_since(&value, stored.requested_at) {
+                if is_retired || self.group.cache().is_invalidated_since(&value, stored.requested_at) {
                     return (KeyContent::Nothing, right);
                 }
                 if fit != PageFit::Usable {

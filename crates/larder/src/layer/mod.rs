@@ -168,7 +168,7 @@ impl CacheLayer {
     }
 
     fn with_defaults(group: larder_core::Group) -> Self {
-        group.mark_reproducible();
+        group.cache().mark_reproducible();
         Self {
             group,
             site: SiteRules::default(),

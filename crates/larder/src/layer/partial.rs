@@ -69,7 +69,7 @@ impl CacheLayer {
         }
         let now_ms = self.now_ms();
         let is_hit = rules.is_hit(&stored, now_ms) && self.fit(rule, &stored) == PageFit::Usable;
-        if !is_hit || self.group.is_invalidated_since(&first.bytes, stored.requested_at) {
+        if !is_hit || self.group.cache().is_invalidated_since(&first.bytes, stored.requested_at) {
             return Ok(None);
         }
         let body_start = first.bytes.len() - stored.body.len();
@@ -99,7 +99,7 @@ impl CacheLayer {
         for _ in 0..READS_MAX {
             let (value, slice) = match self.get_now(key) {
                 Some(answer) => (answer.value, None),
-                None if self.group.is_remote(key.as_ref()) => {
+                None if self.group.edits().is_remote(key.as_ref()) => {
                     let slice = self.while_owner_answers(key, self.read_slice(key, 0..HEAD_LEN_MAX)).await?;
                     (slice.as_ref().map(|slice| slice.bytes.clone()), slice)
                 }
@@ -141,7 +141,7 @@ impl CacheLayer {
     async fn read_slice(&self, key: EntryKey, range: Range<usize>) -> Option<ValueSlice> {
         let steps = [range.start, range.end].map(|offset| (offset as u64).to_be_bytes()).concat();
         let key = Key::copy_from(key.as_ref()).ok()?;
-        let reply = self.group.read_at_owner(key, EDITOR, steps.into()).await?;
+        let reply = self.group.edits().read_at_owner(key, EDITOR, steps.into()).await?;
         let rest = &mut &reply[..];
         let value_len = usize::try_from(rest.try_get_u64().ok()?).ok()?;
         let version = reply.slice_ref(take_field(rest)?);

@@ -103,7 +103,7 @@ impl CacheLayer {
         let verdict = async {
             // Waiters share their gets but not their pings, so only a late answer causes a ping.
             sleep(time_max / 4).await;
-            if self.group.is_link_congested(key.as_ref(), deadline).await {
+            if self.group.reads().is_link_congested(key.as_ref(), deadline).await {
                 return Ok(());
             }
             sleep_until(deadline).await;
@@ -112,7 +112,7 @@ impl CacheLayer {
         tokio::select! {
             biased;
             // The shared get must not fail others at this request's deadline.
-            result = self.group.probe_owner(key.as_ref(), self.timeout) => result,
+            result = self.group.reads().probe_owner(key.as_ref(), self.timeout) => result,
             result = verdict => result,
         }
     }

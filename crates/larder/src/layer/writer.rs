@@ -253,7 +253,7 @@ impl EntryWriter {
             seen.note_refused(self.key, MissReason::TooLarge);
             return Ok(None);
         }
-        if ttl.is_zero() || cache.group.is_invalidated_since(&value, requested_at) {
+        if ttl.is_zero() || cache.group.cache().is_invalidated_since(&value, requested_at) {
             return Ok(None);
         }
         for key in keys {

@@ -43,9 +43,9 @@ impl ClientCounts {
             stale_hits: stats.stale_hits.sum(),
             misses: stats.misses.sum(),
             origin_loads: stats.loads.of(Source::Origin).sum(),
-            writes: group.client_writes(),
-            failed_gets: group.failed_requests().gets.sum(),
-            failed_writes: group.failed_requests().writes.sum(),
+            writes: group.counters().client_writes(),
+            failed_gets: group.counters().failed_requests().gets.sum(),
+            failed_writes: group.counters().failed_requests().writes.sum(),
         }
     }
 

@@ -61,6 +61,6 @@ pub(super) const FAMILIES: &[MetricFamily] = &[
 impl MetricSources {
     /// Reads each group that keeps copies.
     pub(super) fn each_copied(&self, mut read: impl FnMut(&str, &CopyStats) -> fmt::Result) -> fmt::Result {
-        self.each_group(|name, group| group.copy_stats().map_or(Ok(()), |stats| read(name, &stats)))
+        self.each_group(|name, group| group.copies().map_or(Ok(()), |copies| read(name, &copies.stats())))
     }
 }

@@ -66,8 +66,8 @@ pub(super) const FAMILIES: &[MetricFamily] = &[
         help: "Gets and writes of this node's callers that the cluster or the origin failed or refused",
         read: |sources, samples| {
             sources.each_group(|name, group| {
-                samples.count(&[name, "get"], group.failed_requests().gets.sum())?;
-                samples.count(&[name, "write"], group.failed_requests().writes.sum())
+                samples.count(&[name, "get"], group.counters().failed_requests().gets.sum())?;
+                samples.count(&[name, "write"], group.counters().failed_requests().writes.sum())
             })
         },
     },
@@ -116,7 +116,7 @@ pub(super) const FAMILIES: &[MetricFamily] = &[
         labels: &["group"],
         help: "Cached values that a typed call could not decode, or that had another shape or schema version",
         read: |sources, samples| {
-            sources.each_group(|name, group| samples.count(&[name], group.undecodable_values().sum()))
+            sources.each_group(|name, group| samples.count(&[name], group.counters().undecodable_values().sum()))
         },
     },
     MetricFamily {
@@ -210,7 +210,7 @@ pub(super) const FAMILIES: &[MetricFamily] = &[
         help: "Writes that this node applied as the owner; mode is the group's `write`",
         read: |sources, samples| {
             sources.each_group(|name, group| {
-                let mode = match (group.writes_through(), group.writes_behind()) {
+                let mode = match (group.origin().writes_through(), group.cache().writes_behind()) {
                     (true, _) => "through",
                     (_, true) => "behind",
                     _ => "none",
@@ -372,7 +372,7 @@ pub(super) const FAMILIES: &[MetricFamily] = &[
         labels: &["group"],
         help: "Invalidations that this node has accepted, and repeats until they arrive",
         read: |sources, samples| {
-            sources.each_group(|name, group| samples.gauge(&[name], group.invalidation_backlog().pending))
+            sources.each_group(|name, group| samples.gauge(&[name], group.courier().stats().pending))
         },
     },
     MetricFamily {
@@ -381,7 +381,7 @@ pub(super) const FAMILIES: &[MetricFamily] = &[
         labels: &["group"],
         help: "In-flight requests to the origin",
         read: |sources, samples| {
-            sources.each_group(|name, group| samples.gauge(&[name], group.origin_in_flight() as u64))
+            sources.each_group(|name, group| samples.gauge(&[name], group.origin().in_flight() as u64))
         },
     },
     MetricFamily {

@@ -10,7 +10,7 @@ pub(super) const FAMILIES: &[MetricFamily] = &[
         help: "1 while this node is subscribed to the origin's change feed. Two nodes should be",
         read: |sources, samples| {
             sources.each_group(|name, group| {
-                group.is_feed_connected().map_or(Ok(()), |is_connected| samples.gauge(&[name], is_connected.into()))
+                group.feed().is_connected().map_or(Ok(()), |is_connected| samples.gauge(&[name], is_connected.into()))
             })
         },
     },
@@ -21,7 +21,7 @@ pub(super) const FAMILIES: &[MetricFamily] = &[
         help: "Changed rows and notifications that this node has heard of as a listener",
         read: |sources, samples| {
             sources.each_group(|name, group| {
-                group.feed_counters().map_or(Ok(()), |counters| samples.count(&[name], counters.changes.sum()))
+                group.feed().counters().map_or(Ok(()), |counters| samples.count(&[name], counters.changes.sum()))
             })
         },
     },
@@ -32,7 +32,7 @@ pub(super) const FAMILIES: &[MetricFamily] = &[
         help: "Invalidations that this node has issued as a listener",
         read: |sources, samples| {
             sources.each_group(|name, group| {
-                let Some(counters) = group.feed_counters() else { return Ok(()) };
+                let Some(counters) = group.feed().counters() else { return Ok(()) };
                 samples.count(&[name, "key"], counters.keys.sum())?;
                 samples.count(&[name, "part"], counters.parts.sum())?;
                 samples.count(&[name, "group"], counters.groups.sum())
@@ -46,7 +46,10 @@ pub(super) const FAMILIES: &[MetricFamily] = &[
         help: "1 while this node knows that the group's values are current. At 0, every get goes to the database",
         read: |sources, samples| {
             sources.each_group(|name, group| {
-                group.following().map_or(Ok(()), |following| samples.gauge(&[name], following.is_followed.into()))
+                group
+                    .feed()
+                    .following()
+                    .map_or(Ok(()), |following| samples.gauge(&[name], following.is_followed.into()))
             })
         },
     },
@@ -57,7 +60,11 @@ pub(super) const FAMILIES: &[MetricFamily] = &[
         help: "The age beyond which this node is known to have applied all commits",
         read: |sources, samples| {
             sources.each_group(|name, group| {
-                group.following().and_then(|following| following.lag).map_or(Ok(()), |lag| samples.age(&[name], lag))
+                group
+                    .feed()
+                    .following()
+                    .and_then(|following| following.lag)
+                    .map_or(Ok(()), |lag| samples.age(&[name], lag))
             })
         },
     },

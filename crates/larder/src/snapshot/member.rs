@@ -63,7 +63,7 @@ impl MemberRestores {
         }
         let mut backlog = node.inherited_invalidations();
         for group in groups {
-            backlog.extend(group.pending_invalidations().into_iter().map(|pending| (group.name().clone(), pending)));
+            backlog.extend(group.courier().pending().into_iter().map(|pending| (group.name().clone(), pending)));
         }
         Some(MemberRecord { last_run, tenures: node.tenures()?, backlog })
     }

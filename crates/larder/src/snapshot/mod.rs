@@ -249,7 +249,7 @@ impl Snapshots {
     pub(crate) fn kept_groups(&self, node: &Node) -> Vec<Group> {
         let mut groups = node.groups();
         groups.retain(|group| self.kept.lock().contains_key(&**group.name()));
-        groups.retain(|group| !group.is_reproducible() || self.saves_loaded_values(group));
+        groups.retain(|group| !group.cache().is_reproducible() || self.saves_loaded_values(group));
         groups.sort_by_key(Group::has_origin);
         groups
     }

@@ -89,7 +89,7 @@ impl SnapshotReader {
         previous_origins: &[Vec<u8>],
     ) -> Result<(), &'static str> {
         let began = Instant::now();
-        let origin = group.origin_identity();
+        let origin = group.origin().identity();
         let thawing = ThawingGroup::new(group, arrival, self.header.saved_at_ms)?;
         let (next, damaged, has_other_origin) = (AtomicUsize::new(0), AtomicUsize::new(0), AtomicBool::new(false));
         let load_blocks = || {

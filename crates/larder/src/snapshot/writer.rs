@@ -69,7 +69,7 @@ fn write_group(
     until: Instant,
 ) -> io::Result<()> {
     let name = group.name();
-    let origin = &group.origin_identity();
+    let origin = &group.origin().identity();
     let Some(mut frozen) = FrozenGroup::new(group) else {
         tracing::warn!(group = %name, "the entries are not saved, because their change feed would have a gap");
         return Ok(());

@@ -133,8 +133,8 @@ impl<K: GroupKey, V: 'static> GroupOf<K, V> {
         if let Some(result) = self.read(&key, &answer) {
             return result;
         }
-        if let Some(version) = answer.version.filter(|_| group.writes_behind()) {
-            group.check_flushed(&key, version).await?;
+        if let Some(version) = answer.version.filter(|_| group.cache().writes_behind()) {
+            group.substitutes().check_flushed(&key, version).await?;
         }
         Ok(None)
     }
@@ -170,10 +170,10 @@ impl<K: GroupKey, V: 'static> GroupOf<K, V> {
                 let loaded = load().await.map_err(Into::into)?;
                 Ok(codec.encode_loaded(key, loaded)?)
             };
-            let answer = group.get_with_ttl(key, &|value| codec.can_decode(value), is_replacing, run).await?;
+            let answer = group.fills()?.get_with(key, &|value| codec.can_decode(value), is_replacing, run).await?;
             // Only a second attempt tests values before it takes them, so that a hit is decoded once.
             match self.decode(key, &answer) {
-                Err(_) if !is_replacing => group.undecodable_values().add(1),
+                Err(_) if !is_replacing => group.counters().undecodable_values().add(1),
                 result => return result,
             }
             is_replacing = true;
@@ -323,7 +323,7 @@ impl<K: GroupKey, V: 'static> GroupOf<K, V> {
             Err(error) => error,
         };
         let group = self.group.core();
-        group.undecodable_values().add(1);
+        group.counters().undecodable_values().add(1);
         // Without a loader, the bytes may be the only copy. A new schema version declares the old values void.
         let is_void = answer.value.as_ref().is_some_and(|value| !self.shared.codec.has_own_version(value));
         (!group.has_origin()).then(|| if is_void { Ok(None) } else { Err(error) })
@@ -333,8 +333,12 @@ impl<K: GroupKey, V: 'static> GroupOf<K, V> {
     fn reload<'a>(&'a self, key: &'a [u8], answer: Answer) -> BoxFuture<'a, Result<Answer, Error>> {
         let (group, codec) = (self.group.core(), &*self.shared.codec);
         Box::pin(async move {
-            match group.replace_unreadable(key, answer.clone(), &|value| codec.can_decode(value), true).await {
-                Err(error) if group.writes_behind() && error.kind() == ErrorKind::OwnerUnreachable => {
+            match group
+                .substitutes()
+                .replace_unreadable(key, answer.clone(), &|value| codec.can_decode(value), true)
+                .await
+            {
+                Err(error) if group.cache().writes_behind() && error.kind() == ErrorKind::OwnerUnreachable => {
                     Self::complete_unflushed(group, codec, key, answer).await?.ok_or(error)
                 }
                 replaced => replaced,
@@ -351,7 +355,7 @@ impl<K: GroupKey, V: 'static> GroupOf<K, V> {
         answer: Answer,
     ) -> Result<Option<Answer>, Error> {
         let Some(Ok(write)) = answer.value.as_ref().map(|value| codec.begin_completion(value)) else { return Ok(None) };
-        let stored = group.load_uncached(key).await?;
+        let stored = group.substitutes().load_uncached(key).await?;
         let completed = codec.complete(&write, stored.as_ref()).ok();
         // Without a version, the decoded value is not kept.
         Ok(completed.map(|value| Answer { value: Some(value), version: None, ..answer }))
@@ -373,7 +377,7 @@ impl<K: GroupKey, V: 'static> GroupOf<K, V> {
 }
 
 fn has_writer(group: &Group) -> bool {
-    group.core().writes_through() || group.core().writes_behind()
+    group.core().origin().writes_through() || group.core().cache().writes_behind()
 }
 
 impl<K, V> Clone for GroupOf<K, V> {

@@ -93,8 +93,8 @@ impl<K: GroupKey, V: 'static> GroupOf<K, V> {
         let is_own = |value: &_| codec.is_own(value);
         let mut answer = group.get(key, group.default_timeout()).await?;
         if group.has_origin() && !answer.value.as_ref().is_none_or(is_own) {
-            group.undecodable_values().add(1);
-            answer = group.replace_unreadable(key, answer, &is_own, false).await?;
+            group.counters().undecodable_values().add(1);
+            answer = group.substitutes().replace_unreadable(key, answer, &is_own, false).await?;
         }
         Ok(answer)
     }

@@ -249,7 +249,7 @@ async fn dropped_node_starts_no_flush_and_delivers_no_load() {
     let (listener, address) = bind().await;
     let builder = Node::builder().name("a").listen_on(listener).members([format!("a={address}")]);
     let node = builder.start().await.unwrap();
-    let (origin, turn) = (CountingOrigin::default(), async |group: &Group| group.core().origin_turn().await);
+    let (origin, turn) = (CountingOrigin::default(), async |group: &Group| group.core().flushes().origin_turn().await);
     let group = origin.open(&node);
     drop(turn(&group).await);
     let (loaded, ()) = tokio::join!(group.get("k"), async {

@@ -147,7 +147,7 @@ impl Ledger for GroupLedger {
     }
 
     fn settle(&self, _: Arc<str>, settlements: Vec<Settlement>) -> BoxFuture<'_, Result<(), Error>> {
-        Box::pin(self.group.flushed(settlements))
+        Box::pin(self.group.flushes().settle(settlements))
     }
 }
 
@@ -156,7 +156,7 @@ struct OriginPermits(Group);
 
 impl FlushLimit for OriginPermits {
     fn turn(&self) -> BoxFuture<'_, Box<dyn Any + Send>> {
-        self.0.origin_turn()
+        self.0.flushes().origin_turn()
     }
 }
 

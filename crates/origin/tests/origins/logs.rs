@@ -71,7 +71,7 @@ async fn failed_load_names_its_key_escaped_and_shortened_but_only_on_request() {
         assert_eq!(group.get(&key, 5 * SECOND).await.unwrap_err().to_string(), "refused");
         assert_eq!(["a load failed", &quoted].map(|part| log.count(part)), [1, usize::from(names_keys)]);
         let latest = if names_keys { format!("key {quoted}: refused") } else { "refused".to_owned() };
-        assert_eq!(group.origin_failures().unwrap().latest(), latest);
-        assert_eq!(group.failed_requests().gets.latest(), latest);
+        assert_eq!(group.origin().failures().unwrap().latest(), latest);
+        assert_eq!(group.counters().failed_requests().gets.latest(), latest);
     }
 }

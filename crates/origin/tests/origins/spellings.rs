@@ -208,7 +208,7 @@ async fn sqlite_key_that_the_statements_fold_has_one_entry() {
     let nodes = start(None, || SqliteOrigin::open(config.clone()).unwrap()).await;
     assert_spellings_agree(&nodes, &ADAS, "Ada", |sql| database.writer.execute_batch(sql).unwrap()).await;
     let unlike = SqliteOrigin::open(config.delete(DELETE)).unwrap();
-    assert!(unlike.unknown_spellings().is_some() && nodes[0].group.unknown_spellings().is_none());
+    assert!(unlike.unknown_spellings().is_some() && nodes[0].group.origin().unknown_spellings().is_none());
 }
 
 #[tokio::test]
@@ -405,7 +405,7 @@ async fn postgres_key_with_unknown_spellings_is_not_cached_beside_writes() {
             assert_writes_reach_all_spellings(&nodes, &spellings).await;
             nodes[0].get("7").await;
             assert_eq!(nodes[0].group.get("7", TIMEOUT).await.unwrap().is_cluster_hit(), caches_ascii, "{column}");
-            assert!(nodes.iter().any(|node| node.group.unknown_spellings().is_some()), "{column}");
+            assert!(nodes.iter().any(|node| node.group.origin().unknown_spellings().is_some()), "{column}");
         }
     }
 }
@@ -438,7 +438,7 @@ async fn key_with_unknown_spellings_is_cached_without_a_feed_or_with_one_spellin
             nodes[0].get(name).await;
             assert_eq!(nodes[0].group.get(name, TIMEOUT).await.unwrap().is_cluster_hit(), is_cached, "{name}");
         }
-        assert_eq!(nodes[0].group.unknown_spellings().is_some(), !has_one_spelling);
+        assert_eq!(nodes[0].group.origin().unknown_spellings().is_some(), !has_one_spelling);
     }
 }
 

@@ -146,7 +146,7 @@ impl<'a> Batch<'a> {
     pub(crate) fn add_script(&mut self, source: Bytes, args: Args<'a>, db: usize, caller: &Caller) -> Result<()> {
         let index = self.steps.len();
         self.add_step(&SCRIPT, args[2], args, db, caller)?.script = Some(source);
-        if self.groups[self.steps[index].group].has_one_owner() {
+        if self.groups[self.steps[index].group].cache().has_one_owner() {
             self.steps[index].command = &OPEN_SCRIPT;
         }
         self.commands.push(PendingReply::Steps(Keys::One, index..index + 1));
@@ -247,7 +247,9 @@ impl<'a> Batch<'a> {
     #[inline]
     fn prefetch(&self) {
         for steps in self.steps[..self.steps.len().min(PREFETCHED_MAX)].chunk_by(|a, b| a.group == b.group) {
-            self.groups[steps[0].group].prefetch(&steps.iter().map(|step| &*step.key).collect::<SmallVec<_, 16>>());
+            self.groups[steps[0].group]
+                .cache()
+                .prefetch(&steps.iter().map(|step| &*step.key).collect::<SmallVec<_, 16>>());
         }
     }
 
@@ -261,7 +263,8 @@ impl<'a> Batch<'a> {
         }
         let steps = &mut self.steps[hits..];
         // Where one node has all keys, clients rely on the order between keys, as they do with one Redis.
-        let is_ordered: SmallVec<_, 4> = groups.iter().map(|it| !self.is_transaction && it.has_one_owner()).collect();
+        let is_ordered: SmallVec<_, 4> =
+            groups.iter().map(|it| !self.is_transaction && it.cache().has_one_owner()).collect();
         if !steps.iter().any(|step| is_ordered[step.group] && step.writes()) {
             return run_by_key(&runner, steps.iter_mut().collect()).await;
         }
@@ -402,7 +405,7 @@ async fn run_by_key(runner: &StepRunner<'_>, steps: Vec<&mut Step<'_>>) {
     let writes: Vec<_> = reads.extract_if(.., |steps| steps.iter().any(|step| step.writes())).collect();
     let is_remote_part = |steps: &mut KeySteps<'_, '_>| {
         let group = &runner.groups[steps[0].group];
-        steps.iter().all(|step| step.is_for_owner) && !group.has_origin() && group.is_remote(&steps[0].key)
+        steps.iter().all(|step| step.is_for_owner) && !group.has_origin() && group.edits().is_remote(&steps[0].key)
     };
     let parts: Vec<_> = reads.extract_if(.., is_remote_part).collect();
     if writes.is_empty() && parts.is_empty() {
@@ -485,7 +488,7 @@ async fn read_once<'s, 'a>(runner: &StepRunner<'_>, mut reads: Vec<KeySteps<'s, 
                         turned_away.extend(steps.drain(1..).map(|step| KeySteps::from_iter([step])));
                     }
                     for step in &steps[1..] {
-                        groups[index].count_read(&step.key, answer.is_cluster_hit());
+                        groups[index].counters().count_read(&step.key, answer.is_cluster_hit());
                     }
                     runner.read(answer, steps);
                 }

@@ -91,7 +91,7 @@ impl StepRunner<'_> {
 
 /// Fails if a put has an expiry that the group's origin would outlive.
 pub(super) fn check_expiry(group: &Group, ttl: Option<Duration>) -> Result<()> {
-    if ttl.is_none() || !writes(group) || group.writes_expiry_through() {
+    if ttl.is_none() || !writes(group) || group.origin().writes_expiry_through() {
         return Ok(());
     }
     let name = group.name();
@@ -103,7 +103,7 @@ pub(super) fn check_expiry(group: &Group, ttl: Option<Duration>) -> Result<()> {
 }
 
 fn writes(group: &Group) -> bool {
-    group.writes_through() || group.writes_behind()
+    group.origin().writes_through() || group.cache().writes_behind()
 }
 
 /// Returns the error for a step that has reached only the copy, if its client may rely on more.
@@ -116,7 +116,7 @@ fn refusal(group: &Group, step: &Step<'_>) -> Option<ReplyError> {
         }
         "getex" if step.args.len() == 1 => return None,
         "getex" | "expire" | "pexpire" | "expireat" | "pexpireat" if writes(group) => {
-            if group.writes_expiry_through() { "use DEL, or SET with EX" } else { "use DEL" }.to_owned()
+            if group.origin().writes_expiry_through() { "use DEL, or SET with EX" } else { "use DEL" }.to_owned()
         }
         _ => return None,
     };

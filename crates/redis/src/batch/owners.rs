@@ -91,7 +91,7 @@ async fn write_next(runner: &StepRunner<'_>, writes: &mut [KeySteps<'_, '_>]) ->
         Box::pin(runner.write_alone(&mut writes[0])).await;
         return OrderedBatch { count: 1, was_in_vain: false };
     };
-    let has_all_keys = owner == BatchOwner::ThisNode && runner.groups[group].has_one_owner();
+    let has_all_keys = owner == BatchOwner::ThisNode && runner.groups[group].cache().has_one_owner();
     let has_same_way = |steps: &&KeySteps<'_, '_>| {
         steps[0].group == group
             && (has_all_keys || runner.batch_owner(steps, EditOrder::AsGiven).as_ref() == Some(&owner))

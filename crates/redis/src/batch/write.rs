@@ -53,7 +53,7 @@ impl StepRunner<'_> {
     /// Returns the key's owner if the steps can share a batch with those of its other keys.
     pub(super) fn batch_owner(&self, steps: &KeySteps<'_, '_>, order: EditOrder) -> Option<BatchOwner> {
         let group = &self.groups[steps[0].group];
-        let owner = group.batch_owner(&steps[0].key)?;
+        let owner = group.edits().batch_owner(&steps[0].key)?;
         if owner == BatchOwner::ThisNode {
             return Some(owner);
         }
@@ -96,7 +96,7 @@ impl StepRunner<'_> {
         for steps in writes.iter_mut().take(BATCHED_KEYS_MAX) {
             edits.push(OwnEdit { runner: self, steps });
         }
-        group.edit_here(&mut edits, order, group.default_timeout()).await
+        group.edits().edit_here(&mut edits, order, group.default_timeout()).await
     }
 
     /// Runs writes of one group in one step, if this node has all of that group and they need not wait.
@@ -106,13 +106,13 @@ impl StepRunner<'_> {
         for steps in writes {
             edits.push(OwnEdit { runner: self, steps });
         }
-        group.edit_all_here(&mut edits, group.default_timeout()).await
+        group.edits().edit_all_here(&mut edits, group.default_timeout()).await
     }
 
     async fn write_at_peer(&self, peer: &Arc<Peer>, writes: &mut [KeySteps<'_, '_>], order: EditOrder) -> EditOutcomes {
         let (group, header) = (&self.groups[writes[0][0].group], Edit::new(self.protocol, self.wall_ms));
         let edits = encoded(writes, header.steps());
-        let outcomes = group.edit_at_peer((peer, editor::NAME), edits, order, group.default_timeout()).await;
+        let outcomes = group.edits().edit_at_peer((peer, editor::NAME), edits, order, group.default_timeout()).await;
         let decode = |(outcome, steps): (_, &mut KeySteps<'_, '_>)| match outcome {
             EditOutcome::Done(results) => {
                 let mut replies = EditReplies::new(results);

@@ -16,11 +16,11 @@ pub(crate) async fn cluster(server: &Shared, args: Args<'_>) -> Result {
     let own_name = server.node.name();
     let routes = server.routes.routes(&group);
     Ok(match (&*lower(args[0]), &args[1..]) {
-        (b"keyslot", [key]) => Reply::count(group.slot_of(key).number()),
+        (b"keyslot", [key]) => Reply::count(group.cache().slot_of(key).number()),
         (b"slots", []) => slots(&*routes.await),
         (b"shards", []) => shards(&*routes.await),
         (b"nodes", []) => nodes(&*routes.await, own_name),
-        (b"info", []) => info(&*routes.await, server.node.check_quorum().and(group.check_sharding()).is_ok()),
+        (b"info", []) => info(&*routes.await, server.node.check_quorum().and(group.cache().check_sharding()).is_ok()),
         (b"myid", []) => Reply::bulk_or_null(routes.await.node(own_name).map(|node| node.id.clone())),
         _ => {
             let known = ["slots", "shards", "nodes", "info", "myid", "keyslot"];

@@ -80,8 +80,8 @@ impl Redirects {
             self.group = server.first_database().ok();
         }
         let (group, key) = (self.group.as_ref()?, first_key()?);
-        let BatchOwner::Peer(owner) = group.batch_owner(key)? else { return None };
-        let slot = group.slot_of(key);
+        let BatchOwner::Peer(owner) = group.edits().batch_owner(key)? else { return None };
+        let slot = group.cache().slot_of(key);
         (may_redirect || self.slots.contains(slot)).then_some(Misrouted { slot, owner })
     }
 

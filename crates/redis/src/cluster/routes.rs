@@ -104,7 +104,7 @@ async fn ask(group: &Group, view: &View, member: &Member) -> Option<ListedNode> 
         return None;
     }
     let message = (Key::copy_from(PLACEHOLDER_KEY).ok()?, Bytes::new());
-    match group.call_editor_at((peer, EDITOR), message, PEER_TIMEOUT).await {
+    match group.edits().call_editor_at((peer, EDITOR), message, PEER_TIMEOUT).await {
         Ok(answer) => {
             let (digest, address) = answer.split_first_chunk()?;
             let address = AnnouncedAddress::parse(str::from_utf8(address).ok()?)?;

@@ -366,7 +366,7 @@ pub(super) async fn call_relay(
     timeout: Duration,
 ) -> Result<Bytes, Error> {
     // An edit needs a key, which says nothing here.
-    group.call_editor_at((peer, EDITOR), (Key::copy_from(b"~pubsub~")?, call.into()), timeout).await
+    group.edits().call_editor_at((peer, EDITOR), (Key::copy_from(b"~pubsub~")?, call.into()), timeout).await
 }
 
 pub(super) fn malformed() -> Error {

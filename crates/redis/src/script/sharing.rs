@@ -137,7 +137,7 @@ impl<'a> ScriptPeer<'a> {
 
     async fn ask(&self, verb: u8, body: &[u8]) -> Result<Bytes> {
         let message = (Key::copy_from(PLACEHOLDER_KEY)?, [&[verb], body].concat().into());
-        Ok(self.group.call_editor_at((&self.peer, EDITOR), message, PEER_TIMEOUT).await?)
+        Ok(self.group.edits().call_editor_at((&self.peer, EDITOR), message, PEER_TIMEOUT).await?)
     }
 }
 

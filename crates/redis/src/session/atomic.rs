@@ -143,11 +143,11 @@ impl<'a> AtomicCommands<'a> {
             return None;
         }
         let group = commands.checked_group().ok()?;
-        if !group.has_one_owner() && (fits_batch || commands.removes_other_keys) {
+        if !group.cache().has_one_owner() && (fits_batch || commands.removes_other_keys) {
             return None;
         }
         // Other groups run key by key what is too large for one edit. A single node may also have just got a peer.
-        let must_be_atomic = group.is_unsharded() && commands.may_write;
+        let must_be_atomic = group.cache().is_unsharded() && commands.may_write;
         let _room = match commands.wait_for_room(&group).await {
             Ok(room) => room,
             Err(error) => return Some(Err(error)),
@@ -266,8 +266,8 @@ fn reveals_values(command: &Command, args: Args<'_>) -> bool {
 
 /// Returns whether two keys can be in one edit.
 pub(super) fn have_one_owner((group, one): (&Group, &Key), (other_group, other): (&Group, &Key)) -> bool {
-    let slot_of = |key: &Key| group.slot_of(key.as_bytes());
-    group.name() == other_group.name() && (group.has_one_owner() || slot_of(one) == slot_of(other))
+    let slot_of = |key: &Key| group.cache().slot_of(key.as_bytes());
+    group.name() == other_group.name() && (group.cache().has_one_owner() || slot_of(one) == slot_of(other))
 }
 
 /// Rewords the errors of an edit that another node owns, and that this one can't run in its place.

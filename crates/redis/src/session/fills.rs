@@ -75,7 +75,7 @@ impl FillTarget<'_> {
         let Self { server, group, key } = self;
         let fill = match group.has_origin() {
             true => Some(Fill::Found(Box::pin(group.get(&key, group.default_timeout())).await?)),
-            false => group.poll_fill(&key, fill_time, group.default_timeout()).await?,
+            false => group.fills()?.poll_fill(&key, fill_time, group.default_timeout()).await?,
         };
         let answer = match fill {
             Some(Fill::Found(answer)) => answer,
@@ -145,7 +145,9 @@ impl Keyspace<'_> {
             let (group, prefix) = (self.group(&name, Permission::Write)?, self.tag_prefix(&name)?);
             let tags = if tagged.contains(&&name) { &tags[..] } else { &[] };
             let tags = tags.iter().map(|tag| tag_name(prefix, tag)).collect::<Result<Vec<_>>>()?;
-            parts.push(async move { group.invalidate_selection(&keys, &tags, false, group.default_timeout()).await });
+            parts.push(async move {
+                group.invalidations().invalidate_selection(&keys, &tags, false, group.default_timeout()).await
+            });
         }
         // The groups run together, so that one that fails does not keep the others' values.
         join_all(parts).await.into_iter().collect::<std::result::Result<(), Error>>()?;

@@ -98,7 +98,7 @@ fn memory_fields(keyspace: &Keyspace<'_>) -> String {
 fn fullest(Keyspace { server, caller, .. }: &Keyspace<'_>) -> (u64, u64) {
     let share = |(used, capacity): (u64, u64)| used as f64 / capacity as f64;
     let keeps_values =
-        |group: &Group| (group.rejects_when_full() || group.copy_stats().is_some()) && used_bytes(group) > 0;
+        |group: &Group| (group.cache().rejects_when_full() || group.copies().is_some()) && used_bytes(group) > 0;
     let (keepers, caches): (Vec<_>, Vec<_>) = groups(server, caller).partition(keeps_values);
     let sizes = if keepers.is_empty() { caches } else { keepers }
         .into_iter()
@@ -107,13 +107,13 @@ fn fullest(Keyspace { server, caller, .. }: &Keyspace<'_>) -> (u64, u64) {
 }
 
 fn used_bytes(group: &Group) -> u64 {
-    group.store_stats().bytes() + group.copy_stats().map_or(0, |copies| copies.held_bytes)
+    group.store_stats().bytes() + group.copies().map_or(0, |copies| copies.stats().held_bytes)
 }
 
 /// Some libraries check this before they rely on a key, so it is that of their own database.
 fn policy(Keyspace { server, db, .. }: &Keyspace<'_>) -> &'static str {
     let group = server.databases.get(*db).ok().and_then(|database| server.node.group(&database.group).ok());
-    if group.as_ref().is_some_and(Group::rejects_when_full) { "noeviction" } else { "allkeys-lru" }
+    if group.as_ref().is_some_and(|group| group.cache().rejects_when_full()) { "noeviction" } else { "allkeys-lru" }
 }
 
 fn command_fields(Keyspace { server, .. }: &Keyspace<'_>) -> String {
@@ -149,7 +149,7 @@ fn stats_fields(Keyspace { server, caller, .. }: &Keyspace<'_>) -> String {
 fn keyspace_fields(keyspace: &Keyspace<'_>) -> String {
     let mut fields = Vec::new();
     for group in groups(keyspace.server, keyspace.caller) {
-        let (sample, weight) = group.sample_keys();
+        let (sample, weight) = group.cache().sample_keys();
         for (db, database) in keyspace.databases().iter().enumerate().filter(|(_, it)| *it.group == **group.name()) {
             let keys = sample.iter().filter(|(key, _)| database.has(key.as_bytes()));
             let ttls: Vec<_> = keys.clone().filter_map(|(_, ttl)| ttl.map(|ttl| ttl.as_millis())).collect();

@@ -78,7 +78,7 @@ impl Keyspace<'_> {
         let database = self.server.databases.get(self.db)?;
         let group = self.group(&database.group, Permission::Read)?;
         let reach = self.reach().await?;
-        let count = group.count_keys_with_prefix(reach, &database.prefix).await?;
+        let count = group.scanner().count_keys(reach, &database.prefix, group.default_timeout()).await?;
         Ok(Reply::count(count.saturating_sub(count_of_guests(&group, reach, database).await?)))
     }
 
@@ -151,7 +151,11 @@ impl Keyspace<'_> {
 
     /// Returns the group of a name, if one edit can cover any of its keys.
     pub(super) fn group_with_one_owner(&self, name: &[u8]) -> Option<Group> {
-        self.server.node.group(self.server.databases.locate(self.db, name).ok()?.0).ok().filter(Group::has_one_owner)
+        self.server
+            .node
+            .group(self.server.databases.locate(self.db, name).ok()?.0)
+            .ok()
+            .filter(|group| group.cache().has_one_owner())
     }
 
     /// Returns the group and the key of a name whose value the caller may read, and that can be edited.
@@ -206,7 +210,10 @@ impl Keyspace<'_> {
         let prefix = scan.glob.prefix();
         let (group, key_prefix) = self.server.databases.locate(self.db, &prefix)?;
         let group = self.group(group, Permission::Read)?;
-        let mut page = group.scan_within(self.reach().await?, scan.cursor, &key_prefix, scan.count).await?;
+        let mut page = group
+            .scanner()
+            .scan(self.reach().await?, scan.cursor, &key_prefix, scan.count, group.default_timeout())
+            .await?;
         let name_of = |key: &Key| match key.as_bytes() {
             EMPTY_KEY => prefix.clone(),
             key => [&prefix, &key[key_prefix.len()..]].concat(),
@@ -263,7 +270,7 @@ async fn count_of_guests(group: &Group, reach: ScanReach, database: &Database) -
     if !database.is_shared || !database.prefix.is_empty() {
         return Ok(0);
     }
-    wait_for_owners(group, || group.count_keys_with_prefix(reach, Section::MARK)).await
+    wait_for_owners(group, || group.scanner().count_keys(reach, Section::MARK, group.default_timeout())).await
 }
 
 async fn flush_group(group: &Group, (db, database): (usize, &Database), is_all: bool) -> Result<()> {
@@ -282,7 +289,7 @@ async fn flush_group(group: &Group, (db, database): (usize, &Database), is_all: 
     }
     // After a scan, this still cancels the fills of the other nodes.
     let Some(section) = section else { return Ok(()) };
-    Ok(group.invalidate_section(section, group.default_timeout()).await?)
+    Ok(group.invalidations().invalidate_section(section, group.default_timeout()).await?)
 }
 
 /// Repeats a scan while an owner is unreachable, for as long as an invalidation would be repeated.
@@ -304,10 +311,12 @@ where
 /// Deletes the keys of a database one by one, for a flush that must leave other keys of its group.
 async fn delete_keys(group: &Group, reach: ScanReach, database: &Database) -> Result<()> {
     let (mut cursor, start, timeout) = (0, Instant::now(), group.default_timeout());
-    let mut not_found = group.cancel_fills(|key| database.has(key)).await;
+    let mut not_found = group.cache().cancel_fills(|key| database.has(key)).await;
     while start.elapsed() < TIMEOUT_MAX {
-        let mut page =
-            wait_for_owners(group, || group.scan_within(reach, cursor, &database.prefix, KEYS_PAGE_LEN)).await?;
+        let mut page = wait_for_owners(group, || {
+            group.scanner().scan(reach, cursor, &database.prefix, KEYS_PAGE_LEN, group.default_timeout())
+        })
+        .await?;
         page.keys.retain(|key| database.has(key.as_bytes()));
         page.keys.append(&mut not_found);
         for keys in page.keys.chunks(INVALIDATE_MANY_MAX) {

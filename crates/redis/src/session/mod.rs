@@ -269,7 +269,7 @@ impl<'s> Session<'s> {
             return false;
         }
         let group = self.keyspace().ok().and_then(|keyspace| keyspace.group_with_one_owner(request[1]));
-        group.is_some_and(|group| command.access.writes() || group.is_unsharded())
+        group.is_some_and(|group| command.access.writes() || group.cache().is_unsharded())
     }
 
     async fn run_over_keys<'a>(

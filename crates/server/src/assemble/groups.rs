@@ -189,7 +189,7 @@ impl DaemonGroups {
 
     /// Replaces all settings of the open group `name`.
     pub(crate) fn update(&self, name: &str, config: &GroupSection) -> Result<(), Error> {
-        self.node.core().group(name)?.update_config(|settings| *settings = self.settings_of(name, config))?;
+        self.node.core().group(name)?.parts().update_config(|settings| *settings = self.settings_of(name, config))?;
         self.set_warm_restart(name, config);
         Ok(())
     }

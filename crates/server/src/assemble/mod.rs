@@ -254,7 +254,7 @@ impl Daemon {
         let pages = sockets.proxy.as_ref().map(|_| node.core().group(&config.proxy.group)).transpose()?;
         if let Some(pages) = &pages {
             // A purge that waits in the client listener's queue may be served before the proxy starts to use the group.
-            pages.mark_reproducible();
+            pages.cache().mark_reproducible();
         }
         Ok(Self {
             node,

@@ -82,7 +82,7 @@ impl OwnEmptyGroups {
     fn check(&mut self, node: &Node) {
         self.used_at.retain(|_, at| at.elapsed() < EMPTY_TIME_MIN);
         let mut groups = BTreeSet::new();
-        for group in node.groups().iter().filter(|group| !group.has_origin() && !group.keeps_copies()) {
+        for group in node.groups().iter().filter(|group| !group.has_origin() && group.copies().is_none()) {
             if group.store_stats().main.items > 0 {
                 self.used_at.insert(group.name().clone(), Instant::now());
             } else if !self.used_at.contains_key(group.name()) && groups.len() < LISTED_GROUPS_MAX {

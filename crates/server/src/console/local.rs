@@ -172,7 +172,7 @@ impl Console {
     /// Replies to [`Question::Entry`]. A node can have both a hot copy and the second copy of one key.
     fn describe_entries(&self, group: &str, key: &[u8], with_backup: bool) -> Value {
         let Ok(group) = self.node().group(group) else { return Value::Null };
-        let own = group.inspect(key).map(|hit| {
+        let own = group.cache().inspect(key).map(|hit| {
             let tier = match hit.meta().tier {
                 Tier::Main => "main",
                 Tier::Hot => "hot",
@@ -183,7 +183,8 @@ impl Console {
         if !with_backup {
             return own.into();
         }
-        let backup = group.inspect_backup(key).map(|hit| self.describe_entry(&hit, "backup"));
+        let backup =
+            group.copies().and_then(|copies| copies.peek_held(key)).map(|hit| self.describe_entry(&hit, "backup"));
         own.into_iter().chain(backup).collect()
     }
 
@@ -205,7 +206,7 @@ impl Console {
 fn describe_group(group: &Group, recent: GroupReport) -> GroupReport {
     let (store, now_ms) = (group.store_stats(), group.node().clock().wall_ms());
     let curve = group.miss_ratio_curve();
-    let copies = group.copy_stats();
+    let copies = group.copies().map(|copies| copies.stats());
     GroupReport {
         name: group.name().to_string(),
         items: store.items(),
@@ -213,7 +214,7 @@ fn describe_group(group: &Group, recent: GroupReport) -> GroupReport {
         bytes: store.bytes() + copies.as_ref().map_or(0, |copies| copies.held_bytes),
         capacity: group.config().capacity_bytes,
         saved_bytes: store.saved_bytes,
-        holders: group.is_unsharded().then_some(if copies.is_some() { 2 } else { 1 }),
+        holders: group.cache().is_unsharded().then_some(if copies.is_some() { 2 } else { 1 }),
         curve: curve.points.iter().map(|point| (point.capacity_bytes, (point.hit_ratio * 1e4).round() / 1e4)).collect(),
         curve_gets: curve.gets,
         behind: group.record_stats().map(|stats| BehindReport {
@@ -223,7 +224,7 @@ fn describe_group(group: &Group, recent: GroupReport) -> GroupReport {
             flushed: stats.flushed,
             dead_letters: stats.dead_letters,
         }),
-        feed: group.following().zip(group.feed_counters()).map(|(following, counters)| FeedReport {
+        feed: group.feed().following().zip(group.feed().counters()).map(|(following, counters)| FeedReport {
             is_followed: following.is_followed,
             listeners: following.is_listener.into(),
             lag_ms: following.lag.and_then(|lag| lag.as_millis().try_into().ok()),

@@ -68,7 +68,7 @@ impl DeadLetterApi<'_> {
         *letter.reason == *TOO_OLD_TO_FLUSH_REASON
             || self.journal.is_some_and(|journal| version <= journal.horizon_of(&place.group))
             || !self.node.view().is_mine(place.slot, place.key.as_bytes())
-            || !self.node.group(&place.group).is_ok_and(|group| group.writes_behind())
+            || !self.node.group(&place.group).is_ok_and(|group| group.cache().writes_behind())
     }
 
     /// Retries or drops a dead letter.

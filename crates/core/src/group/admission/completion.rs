@@ -162,7 +162,7 @@ impl LoadCompleter {
     /// report a different version than the write, and later gets could still hit the older value. Its waiters must
     /// retry instead.
     fn may_have_raced_with_write(&self, key: &Key, loaded: &Result<OriginValue, Error>) -> bool {
-        loaded.is_ok() && self.origin.is_writable() && self.cache.loads().is_committing(key)
+        loaded.is_ok() && self.origin.writes_through() && self.cache.loads().is_committing(key)
     }
 
     /// Caches the origin's response if allowed, and returns the result for the waiters. Runs atomically with the
@@ -206,7 +206,7 @@ impl LoadCompleter {
             Some(ttl) => start.moment + ttl,
             None => Moment::NEVER,
         };
-        let start = if self.origin.is_writable() { self.limit_for_late_writes(slot, start) } else { start };
+        let start = if self.origin.writes_through() { self.limit_for_late_writes(slot, start) } else { start };
         let (tier, fresh_until, keep_until) = if role == LoadRole::Owner {
             (Tier::Main, expires_at.min(start.valid_until), expires_at + config.retention_past_ttl(value.as_ref()))
         } else {

@@ -9,6 +9,7 @@ mod jitter;
 mod joint_commits;
 mod private_keys;
 mod retention;
+mod scans;
 mod settings;
 pub(crate) mod sharding;
 mod tickets;
@@ -43,7 +44,7 @@ use super::{
     host::GroupHost,
 };
 use crate::{
-    Error, Key, Loader, Moment, Version, View,
+    Error, Key, Loader, Moment, Value, Version, View,
     cluster::Cluster,
     flight::Flights,
     message::{PeerEntry, PeerGet, PeerMeta, ReceiverRole},
@@ -55,7 +56,8 @@ use crate::{
     types::HybridTime,
 };
 
-pub(crate) struct LocalCache {
+/// A group's settings, store, flights and fill tickets on this node.
+pub struct LocalCache {
     cluster: Arc<Cluster>,
     name: Arc<str>,
     sharding: Sharding,
@@ -137,18 +139,20 @@ impl LocalCache {
 
     /// Returns the group's name in messages to peers, from which the slots of its keys follow.
     #[inline]
-    pub(super) fn peer_name(&self) -> &Arc<str> {
+    pub(crate) fn peer_name(&self) -> &Arc<str> {
         &self.sharding.peer_name
     }
 
+    /// Returns whether the group has `sharded = false`.
     #[inline]
-    pub(super) fn is_unsharded(&self) -> bool {
+    pub fn is_unsharded(&self) -> bool {
         self.sharding.layout == KeyLayout::Unsharded
     }
 
-    /// Returns whether one edit can cover any keys of the group.
+    /// Returns whether one edit can cover any keys of the group: it is unsharded, or has no origin and its node no
+    /// peers.
     #[inline]
-    pub(super) fn has_one_owner(&self) -> bool {
+    pub fn has_one_owner(&self) -> bool {
         self.is_unsharded() || !self.has_origin && !self.cluster.peek_view().has_peers()
     }
 
@@ -158,7 +162,7 @@ impl LocalCache {
     }
 
     #[inline]
-    pub(super) fn is_strong(&self) -> bool {
+    pub(crate) fn is_strong(&self) -> bool {
         self.is_strong
     }
 
@@ -167,16 +171,31 @@ impl LocalCache {
         self.has_origin
     }
 
-    pub(super) fn is_reproducible(&self) -> bool {
+    /// Returns whether a lost value can be made again, so that its loss is no error.
+    pub fn is_reproducible(&self) -> bool {
         self.is_reproducible.load(Ordering::Relaxed)
     }
 
-    pub(super) fn mark_reproducible(&self) {
+    /// Declares that the group's values can be made again although it has no origin, so that their loss is no error.
+    pub fn mark_reproducible(&self) {
         self.is_reproducible.store(true, Ordering::Relaxed);
     }
 
+    /// Returns whether a caching layer or the proxy keeps its pages in the group, on this node.
+    #[must_use]
+    pub fn holds_pages(&self) -> bool {
+        self.is_reproducible() && !self.has_origin()
+    }
+
+    /// Returns whether the group has `when_full = "reject"`.
+    #[must_use]
+    pub fn rejects_when_full(&self) -> bool {
+        self.config().rejects_when_full
+    }
+
+    /// Returns whether puts and deletes are journaled first and flushed to the origin later.
     #[inline]
-    pub(super) fn writes_behind(&self) -> bool {
+    pub fn writes_behind(&self) -> bool {
         self.writes_behind
     }
 
@@ -262,13 +281,37 @@ impl LocalCache {
         self.cluster.now()
     }
 
+    /// Returns the slot of `key`, which depends on how the group is sharded.
     #[inline]
-    pub(super) fn slot_of(&self, key: &Key) -> Slot {
-        Slot::of(self.peer_name(), key.as_bytes())
+    pub fn slot_of(&self, key: &(impl AsRef<[u8]> + ?Sized)) -> Slot {
+        Slot::of(self.peer_name(), key.as_ref())
+    }
+
+    /// Returns whether a write of `key` would be sent to another node.
+    #[must_use]
+    pub fn is_forwarded(&self, key: &[u8]) -> bool {
+        !self.cluster.peek_view().is_mine(self.slot_of(key), key)
+    }
+
+    /// Hints that `keys` are about to be read or written, so that their misses of the CPU's cache overlap.
+    pub fn prefetch(&self, keys: &[&[u8]]) {
+        self.store().prefetch(keys);
     }
 
     pub(super) fn age_of(&self, load_start: HybridTime) -> Duration {
         Duration::from_millis(self.cluster.identity().time_ms().saturating_sub(load_start.wall_ms()))
+    }
+
+    /// Reads this node's hybrid clock. An invalidation that starts later picks a later mark (T1).
+    #[must_use]
+    pub fn clock_reading(&self) -> u64 {
+        self.cluster.next_version().reading().to_bits()
+    }
+
+    /// Returns whether the group or a tag of `value` was invalidated at or after a `clock_reading` of any member.
+    #[must_use]
+    pub fn is_invalidated_since(&self, value: &Value, reading: u64) -> bool {
+        self.store().is_invalidated(b"", Some(value), HybridTime::from_bits(reading))
     }
 
     /// Returns the main-tier entry for `key`, if any.

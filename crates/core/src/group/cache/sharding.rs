@@ -123,9 +123,13 @@ impl LocalCache {
         self.sharding.has_dissenters.load(Relaxed)
     }
 
-    /// Fails while a member disagrees, because each side would have its own owner and its own value for a key.
+    /// Checks that no member disagrees about how the group is sharded.
+    ///
+    /// # Errors
+    ///
+    /// With the error that the group's requests get.
     #[inline]
-    pub(in crate::group) fn check_sharding(&self) -> Result<(), Error> {
+    pub fn check_sharding(&self) -> Result<(), Error> {
         if self.is_sharding_disputed() { self.dispute_error().map_or(Ok(()), Err) } else { Ok(()) }
     }
 

@@ -99,7 +99,8 @@ pub struct CopySlots {
     pub held: SlotSet,
 }
 
-pub(crate) struct GroupCopies(Arc<CopyParts>);
+/// The second copies of a group with `copies = 2`.
+pub struct GroupCopies(Arc<CopyParts>);
 
 /// What a group's requests share with the tasks that send and fetch its copies.
 struct CopyParts {
@@ -235,7 +236,8 @@ impl GroupCopies {
         self.0.outbox.is_backup_full(slot)
     }
 
-    pub(super) fn peek_held(&self, key: &[u8]) -> Option<Hit> {
+    /// Returns the entry that this node holds as the backup of the key's owner, and counts nothing.
+    pub fn peek_held(&self, key: &[u8]) -> Option<Hit> {
         self.0.backup.stores.copies.peek(key, self.0.cache.now())
     }
 
@@ -250,18 +252,21 @@ impl GroupCopies {
         if progress.view == view.number() { owned.difference(&progress.copied) } else { owned.clone() }
     }
 
-    pub(crate) fn slots(&self) -> CopySlots {
+    /// Like [`stats`](Self::stats), but names the slots.
+    pub fn slots(&self) -> CopySlots {
         let is_complete = |copy: &HeldCopy| !copy.is_partial && copy.stage != CopyStage::Staged;
         let held = self.0.backup.with_ledger(|ledger| ledger.held_where(is_complete));
         let lacking = self.lacking_copy(&self.0.outbox.progress());
         CopySlots { lacking, held }
     }
 
-    pub(crate) fn take_lost_slots(&self) -> SlotSet {
+    /// Returns the slots that were reported as lost since the last call.
+    pub fn take_lost_slots(&self) -> SlotSet {
         std::mem::take(&mut self.0.history.lock().lost)
     }
 
-    pub(crate) fn stats(&self) -> CopyStats {
+    /// Returns the state of the copies.
+    pub fn stats(&self) -> CopyStats {
         let held = self.0.backup.stores.copies.stats();
         let awaited = self.0.cache.slots_in_use(&self.0.contents.awaited());
         let progress = self.0.outbox.progress();

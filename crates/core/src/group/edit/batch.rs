@@ -117,7 +117,8 @@ impl<'a> BatchCall<'a> {
 
 /// The batches of this node's callers.
 impl EditPath {
-    pub(in crate::group) fn batch_owner(&self, key: &[u8]) -> Option<BatchOwner> {
+    /// Returns the node that owns `key`, if the key can be edited in a batch.
+    pub fn batch_owner(&self, key: &[u8]) -> Option<BatchOwner> {
         if self.cache.has_origin() {
             return None;
         }
@@ -132,26 +133,36 @@ impl EditPath {
         }
     }
 
-    pub(in crate::group) async fn edit_here(
-        &self,
-        edits: &mut [impl LocalEdit],
-        order: EditOrder,
-        timeout: Duration,
-    ) -> EditOutcomes {
+    /// Runs as many of `edits` as fit into one batch, and at least one. Their keys should be this node's.
+    pub async fn edit_here(&self, edits: &mut [impl LocalEdit], order: EditOrder, timeout: Duration) -> EditOutcomes {
         let spans = self.start_spans(edits.iter().map(LocalEdit::key));
         let outcomes = self.edit_in_place(edits, order, Instant::now() + timeout.min(TIMEOUT_MAX)).await;
         self.record(spans, &outcomes);
         outcomes
     }
 
-    pub(in crate::group) async fn edit_all_here(&self, edits: &mut [impl LocalEdit], timeout: Duration) -> EditOutcome {
+    /// Runs all of `edits` in one step, or none. They are skipped unless their keys are distinct, and this node has
+    /// the whole group and nothing to wait for.
+    pub async fn edit_all_here(&self, edits: &mut [impl LocalEdit], timeout: Duration) -> EditOutcome {
         let spans = self.start_spans(edits.iter().map(LocalEdit::key).take(1));
         let outcome = self.edit_all_in_place(edits, Instant::now() + timeout.min(TIMEOUT_MAX)).await;
         self.record(spans, slice::from_ref(&outcome));
         outcome
     }
 
-    pub(in crate::group) async fn edit_at_peer<'k>(
+    /// Sends as many of `edits` as fit into one request, for an owner and an editor. Each is a key and a function that
+    /// writes its steps.
+    pub async fn edit_at_peer<'k>(
+        &self,
+        target: (&Arc<Peer>, &'static str),
+        edits: impl Iterator<Item = (&'k [u8], impl FnOnce(&mut Vec<u8>))>,
+        order: EditOrder,
+        timeout: Duration,
+    ) -> EditOutcomes<Bytes> {
+        self.cluster.runtime().run(|| self.run_batch_at(target, edits, order, timeout)).await
+    }
+
+    async fn run_batch_at<'k>(
         &self,
         (owner, editor): (&Arc<Peer>, &'static str),
         edits: impl Iterator<Item = (&'k [u8], impl FnOnce(&mut Vec<u8>))>,

@@ -69,7 +69,7 @@ pub trait LocalEdit {
 pub enum EditOutcome<R = ()> {
     /// It has taken effect, and has these results.
     Done(R),
-    /// It has had no effect, and is left to [`Group::edit`](crate::Group::edit).
+    /// It has had no effect, and is left to [`EditPath::edit`].
     Skipped,
     /// It must not be repeated. It may have taken effect only if the error is [`ErrorKind::Indeterminate`].
     Failed(Error),

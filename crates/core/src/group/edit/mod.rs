@@ -57,7 +57,7 @@ const RETRY_PAUSE_MAX: Duration = Duration::from_millis(4);
 const EDIT_TRIES_MAX: u32 = 2_000;
 
 /// Routes the edits of this node's callers, and runs those of the keys that this node owns.
-pub(crate) struct EditPath {
+pub struct EditPath {
     cluster: Arc<Cluster>,
     cache: Arc<LocalCache>,
     moves: Arc<GroupMoves>,
@@ -69,6 +69,7 @@ pub(crate) struct EditPath {
     writes: Arc<WritePath>,
     editors: Arc<Editors>,
     curve: Arc<CurveCounters>,
+    default_timeout: Duration,
 }
 
 impl EditPath {
@@ -90,10 +91,18 @@ impl EditPath {
             writes: writes.clone(),
             editors: editors.clone(),
             curve: parts.curve.clone(),
+            default_timeout: parts.default_timeout,
         }
     }
 
-    pub(super) async fn edit(
+    /// Applies `steps` to `key` atomically with the [`Editor`] named `editor`, and returns their results. The edit
+    /// takes effect at most once, and may still do so after the caller has cancelled.
+    ///
+    /// # Errors
+    ///
+    /// As for [`put`](crate::Group::put), or the editor's own. [`ErrorKind::Invalid`] if the group has an origin or
+    /// this node lacks the editor. Only after [`ErrorKind::Indeterminate`] may the key have changed.
+    pub async fn edit(
         self: &Arc<Self>,
         key: &Key,
         editor: &str,

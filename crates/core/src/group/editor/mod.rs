@@ -56,7 +56,7 @@ pub struct KeyScope {
 /// Returns the draft of a key that an edit does not have yet.
 pub type KeyOpener<'a> = &'a mut dyn FnMut(Key) -> Result<Draft, Error>;
 
-/// Interprets the steps of an [edit](crate::Group::edit). [Add it](crate::Node::add_editor) to every node.
+/// Interprets the steps of an [edit](crate::internal::EditPath::edit). [Add it](crate::Node::add_editor) to every node.
 ///
 /// ```
 /// use bytes::Bytes;

@@ -29,11 +29,13 @@ use std::{
 use futures_util::{StreamExt, TryStreamExt, future::join_all, stream::BoxStream};
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
 
-pub use self::report::{FeedCounters, FollowingReport};
-pub(super) use self::state::FeedState;
 use self::{
     query::FollowedQuery,
     state::{BEAT_INTERVAL, FeedPhase, FollowerState, REJOIN_TIME},
+};
+pub use self::{
+    report::{FeedCounters, FollowingReport},
+    state::FeedState,
 };
 use crate::{
     LoadError,

@@ -44,11 +44,18 @@ pub struct FollowingReport {
 }
 
 impl FeedState {
-    pub(in crate::group) fn following(&self) -> Option<FollowingReport> {
+    /// Returns `None` unless the group follows its origin's query.
+    pub fn following(&self) -> Option<FollowingReport> {
         self.query.as_ref()?;
         let end = self.cache.follow_lease().end();
         let lag = (end != Moment::default()).then(|| self.cache.now().since(end.before(FOLLOW_LEASE)));
         let is_listener = self.follower().is_some_and(|follower| *follower.phase.lock() == FeedPhase::Current);
         Some(FollowingReport { is_followed: !self.cache.is_bypassed(), is_listener, lag })
+    }
+
+    /// Returns `None` unless the group has a feed.
+    #[must_use]
+    pub fn counters(&self) -> Option<&FeedCounters> {
+        self.is_connected().map(|_| &self.counters)
     }
 }

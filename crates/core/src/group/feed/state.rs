@@ -97,11 +97,11 @@ impl FollowerState {
 }
 
 /// Refers to the group's follower for as long as that runs.
-pub(crate) struct FeedState {
+pub struct FeedState {
     pub(super) cluster: Arc<Cluster>,
     pub(super) cache: Arc<LocalCache>,
     pub(super) invalidations: Arc<InvalidationPath>,
-    pub(in crate::group) counters: FeedCounters,
+    pub(super) counters: FeedCounters,
     /// Set if the group follows its origin's query.
     pub(super) query: Option<FollowedQuery>,
     follower: Mutex<Weak<FollowerState>>,
@@ -125,21 +125,25 @@ impl FeedState {
         self.follower.lock().upgrade()
     }
 
-    pub(crate) fn is_connected(&self) -> Option<bool> {
+    /// Returns whether this node is subscribed to the origin's change feed, or `None` unless it
+    /// [follows](crate::Group::follow_feed) one. Two nodes of a healthy cluster are subscribed.
+    pub fn is_connected(&self) -> Option<bool> {
         Some(matches!(*self.follower()?.phase.lock(), FeedPhase::Unvouched | FeedPhase::Current))
     }
 
-    pub(crate) fn failure(&self) -> Option<String> {
+    /// Returns why this node can't follow the origin's change feed although it should.
+    pub fn failure(&self) -> Option<String> {
         let follower = self.follower().filter(|follower| *follower.phase.lock() == FeedPhase::Failed)?;
         Some(follower.error.lock().clone())
     }
 
-    pub(crate) fn blind_spot(&self) -> Option<String> {
+    /// Returns why the feed that this node listens to seems to miss changes.
+    pub fn blind_spot(&self) -> Option<String> {
         self.follower().filter(|follower| *follower.phase.lock() == FeedPhase::Current)?.blind_spot.lock().clone()
     }
 
-    /// Only a listener knows these.
-    pub(crate) fn hazards(&self) -> Vec<QueryHazard> {
+    /// Returns what is wrong with the tables of the query that this node listens to.
+    pub fn hazards(&self) -> Vec<QueryHazard> {
         let listener = self.follower().filter(|follower| *follower.phase.lock() == FeedPhase::Current);
         listener.map(|listener| listener.hazards.lock().clone()).unwrap_or_default()
     }
@@ -189,7 +193,9 @@ impl FeedState {
         is_first
     }
 
-    pub(in crate::group) async fn hand_over(&self) {
+    /// Makes another node listen in place of this one, and waits until the group no longer depends on this one to
+    /// vouch.
+    pub async fn hand_over(&self) {
         self.is_leaving.store(true, Relaxed);
         while self.status_for(self.cluster.name()).lag.is_some() {
             let successors: Vec<_> =

@@ -35,10 +35,16 @@ const STALE_WAIT: Duration = Duration::from_secs(1);
 const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 
 /// What a caller's closure has loaded, with a ttl in the place of the group's.
-pub(in crate::group) type Filled = (Option<Value>, Option<Duration>);
+type Filled = (Option<Value>, Option<Duration>);
 
 impl FillPath {
-    pub(in crate::group) async fn get_with<F>(
+    /// Like [`get_with`](crate::Group::get_with), but `load` also returns a ttl, and a stale value must be readable.
+    /// With `replaces_unreadable`, a cached value that is not readable counts as a miss.
+    ///
+    /// # Errors
+    ///
+    /// As for [`get_with`](crate::Group::get_with).
+    pub async fn get_with<F>(
         self: &Arc<Self>,
         key: &[u8],
         is_readable: IsReadable<'_>,

@@ -29,7 +29,6 @@ use std::{
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-pub(super) use self::get_with::Filled;
 pub use self::ticket::FillTicket;
 use self::{failures::LoadFailures, get_with::ClosureLoads};
 use super::{
@@ -98,7 +97,7 @@ impl FillRequest<'_> {
 }
 
 /// The callers' side of fills. Only a group without an origin has one.
-pub(super) struct FillPath {
+pub struct FillPath {
     cluster: Arc<Cluster>,
     cache: Arc<LocalCache>,
     spans: Arc<GroupSpans>,

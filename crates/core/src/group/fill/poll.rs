@@ -12,9 +12,9 @@ use crate::{
 };
 
 impl FillPath {
-    /// Like [`get_or_ticket`](Self::get_or_ticket), but returns `None` while another caller has the ticket. That counts
-    /// as no request, because the caller will ask again.
-    pub(in crate::group) async fn poll_fill(
+    /// Like [`get_or_ticket`](crate::Group::get_or_ticket), but returns `None` while another caller has the ticket.
+    /// That counts as no request, because the caller will ask again.
+    pub async fn poll_fill(
         self: &Arc<Self>,
         key: &[u8],
         fill_time: Duration,

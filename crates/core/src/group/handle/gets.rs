@@ -2,19 +2,10 @@
 
 use std::{future::Future, time::Duration};
 
-use futures_util::future::BoxFuture;
-
 use super::Group;
 use crate::{
     Error, LoadError, Value, Version,
-    group::{
-        answer::{Answer, IsReadable},
-        fill::{Fill, Filled},
-    },
-    message::{PeerResponse, ReceivedGet},
-    ports::transport::ServeResult,
-    stats::Protocol,
-    store::Hit,
+    group::{answer::Answer, fill::Fill},
 };
 
 impl Group {
@@ -64,12 +55,6 @@ impl Group {
         self.0.paths.reads.get_many(keys, timeout, &mut |_| Ok(())).await
     }
 
-    /// Hints that `keys` are about to be read or written, so that their misses of the CPU's cache overlap.
-    #[doc(hidden)]
-    pub fn prefetch(&self, keys: &[&[u8]]) {
-        self.0.parts.cache.store().prefetch(keys);
-    }
-
     /// Returns the fresh entry that the key's owner has cached, if any. Unlike [`get`](Self::get), it never calls the
     /// origin, not even for a refresh.
     ///
@@ -79,60 +64,6 @@ impl Group {
     /// [`ErrorKind::Invalid`](crate::ErrorKind::Invalid) over the HTTP peer transport.
     pub async fn peek(&self, key: &[u8], timeout: Duration) -> Result<Option<Answer>, Error> {
         self.0.paths.reads.peek(key, timeout).await
-    }
-
-    /// Returns this node's entry for `key`, even one that it may not serve. Unlike a get, this counts nothing, loads
-    /// nothing and leaves the eviction order as it is.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn inspect(&self, key: &[u8]) -> Option<Hit> {
-        self.0.parts.cache.store().peek(key, self.0.parts.cache.now())
-    }
-
-    /// Like [`inspect`](Self::inspect), for the second copy that this node holds as the backup of the key's owner.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn inspect_backup(&self, key: &[u8]) -> Option<Hit> {
-        self.copies()?.peek_held(key)
-    }
-
-    /// Serves a batch of peer requests and returns the replies in order. Misses on keys that this node owns are loaded
-    /// in batches if the loader supports it.
-    ///
-    /// Requests are never forwarded, except by a stand-in that can reach the owner (G3).
-    #[doc(hidden)]
-    #[must_use]
-    pub fn serve_all(&self, requests: Vec<ReceivedGet>, protocol: Protocol) -> Vec<ServeResult> {
-        self.0.paths.server.serve_all(requests, protocol)
-    }
-
-    /// Serves one get request from a peer. The task's [`TraceHeaders`](crate::trace::TraceHeaders) name the parent of
-    /// its span.
-    ///
-    /// # Errors
-    ///
-    /// Fails like [`get`](Self::get). The [`Error`] should be returned to the requester.
-    #[doc(hidden)]
-    pub async fn serve(&self, request: ReceivedGet, protocol: Protocol) -> Result<PeerResponse, Error> {
-        self.0.paths.server.serve(request, protocol).await
-    }
-
-    /// Replaces an `answer` whose value is not readable, in a group with an origin. Unless `may_substitute`, only a
-    /// value from the owner will do.
-    ///
-    /// # Errors
-    ///
-    /// As for [`get`](Self::get), and a retryable error if the value may be an unflushed write or nothing may replace
-    /// it.
-    #[doc(hidden)]
-    pub fn replace_unreadable<'a>(
-        &'a self,
-        key: &'a [u8],
-        answer: Answer,
-        is_readable: IsReadable<'a>,
-        may_substitute: bool,
-    ) -> BoxFuture<'a, Result<Answer, Error>> {
-        self.0.paths.substitutes.replace_unreadable(key, answer, is_readable, may_substitute)
     }
 
     /// Gets `key`. On a miss, exactly one caller in the cluster receives a ticket and has `fill_time` to load the key.
@@ -150,13 +81,7 @@ impl Group {
         fill_time: Duration,
         timeout: Duration,
     ) -> Result<Fill, Error> {
-        self.0.paths.fills()?.get_or_ticket(key.as_ref(), fill_time, timeout).await
-    }
-
-    /// Like [`get_or_ticket`](Self::get_or_ticket), but returns `None` instead of waiting for another holder.
-    #[doc(hidden)]
-    pub async fn poll_fill(&self, key: &[u8], fill_time: Duration, timeout: Duration) -> Result<Option<Fill>, Error> {
-        self.0.paths.fills()?.poll_fill(key, fill_time, timeout).await
+        self.fills()?.get_or_ticket(key.as_ref(), fill_time, timeout).await
     }
 
     /// Gives up the ticket with this [ID](crate::group::FillTicket::into_id), so that the next waiter loads at once.
@@ -166,7 +91,7 @@ impl Group {
     ///
     /// Fails if the group has an origin or the key's owner is unreachable. The ticket then expires by itself.
     pub async fn abandon_ticket(&self, key: impl AsRef<[u8]>, id: Version, timeout: Duration) -> Result<(), Error> {
-        self.0.paths.fills()?.abandon_ticket(key.as_ref(), id, timeout).await
+        self.fills()?.abandon_ticket(key.as_ref(), id, timeout).await
     }
 
     /// Gets `key`, and on a miss runs `load` in the caller's task, once in the whole cluster. Other callers wait for
@@ -187,26 +112,6 @@ impl Group {
     where
         F: Future<Output = Result<Option<Value>, LoadError>>,
     {
-        self.get_with_ttl(key.as_ref(), &|_| true, false, move || async move { Ok((load().await?, None)) }).await
-    }
-
-    /// Like [`get_with`](Self::get_with), but `load` also returns a ttl, and a stale value must be readable. With
-    /// `replaces_unreadable`, a cached value that is not readable counts as a miss.
-    ///
-    /// # Errors
-    ///
-    /// As for [`get_with`](Self::get_with).
-    #[doc(hidden)]
-    pub async fn get_with_ttl<F>(
-        &self,
-        key: &[u8],
-        is_readable: IsReadable<'_>,
-        replaces_unreadable: bool,
-        load: impl FnOnce() -> F,
-    ) -> Result<Answer, Error>
-    where
-        F: Future<Output = Result<Filled, LoadError>>,
-    {
-        self.0.paths.fills()?.get_with(key, is_readable, replaces_unreadable, load).await
+        self.fills()?.get_with(key.as_ref(), &|_| true, false, move || async move { Ok((load().await?, None)) }).await
     }
 }

@@ -1,22 +1,18 @@
 //! [`Group`]: the public API of a group. It wires the parts and paths together, and passes each call to one of them.
+//!
+//! What no user calls is a method of the part or path that has the state, which Larder's own crates reach from here.
 
-mod edits;
-pub(crate) mod gather;
 mod gets;
 mod invalidations;
 pub(crate) mod largest;
-mod moves;
-mod owners;
 mod reports;
 pub(crate) mod saved_values;
-mod scans;
 pub(crate) mod snapshot;
 pub(crate) mod spans;
 pub(crate) mod sweep;
-mod unreadable_values;
 mod writes;
 
-use std::{any::Any, fmt, sync::Arc, time::Duration};
+use std::{fmt, sync::Arc, time::Duration};
 
 use super::{
     cache::LocalCache,
@@ -28,21 +24,19 @@ use super::{
     flush::FlushPath,
     healer::SplitHealer,
     host::GroupHost,
-    hot::HotCopies,
+    insight::RequestCounters,
     invalidation::{InvalidationCourier, InvalidationPath},
     issuer::needless_ticket_error,
-    marks::GroupMarks,
     merge::SplitMerger,
-    moves::GroupMoves,
+    origin_calls::OriginCalls,
     parts::{GroupParts, GroupWriteMode},
     read::{GetServer, LoadLocks, ReadPath},
     scan::KeyScanner,
     ticket_calls::TicketCalls,
     unreadable::Substitutes,
     write::WritePath,
-    write_state::WriteState,
 };
-use crate::{Error, Key, Loader, View, origin::Origin, placement::Slot};
+use crate::{Error, Loader};
 
 /// A named set of keys that share one origin and one configuration. Cheap to clone.
 #[derive(Clone)]
@@ -69,13 +63,13 @@ impl Drop for GroupInner {
 
 /// The types that run a group's requests. Each holds only parts, and paths that are listed before it.
 pub(crate) struct GroupPaths {
-    pub(super) reads: Arc<ReadPath>,
+    reads: Arc<ReadPath>,
     writes: Arc<WritePath>,
     invalidations: Arc<InvalidationPath>,
-    pub(crate) server: Arc<GetServer>,
-    pub(crate) edits: Arc<EditPath>,
-    pub(crate) flushes: Arc<FlushPath>,
-    pub(crate) feed: Arc<FeedState>,
+    server: Arc<GetServer>,
+    edits: Arc<EditPath>,
+    flushes: Arc<FlushPath>,
+    feed: Arc<FeedState>,
     pub(crate) scanner: KeyScanner,
     pub(crate) ticket_calls: Arc<TicketCalls>,
     substitutes: Arc<Substitutes>,
@@ -102,10 +96,6 @@ impl GroupPaths {
             invalidations,
             ticket_calls,
         }
-    }
-
-    pub(super) fn fills(&self) -> Result<&Arc<FillPath>, Error> {
-        self.fills.as_ref().ok_or_else(needless_ticket_error)
     }
 }
 
@@ -145,72 +135,7 @@ impl Group {
     /// (peers may be waiting for these to elapse).
     #[expect(clippy::needless_pass_by_value, reason = "programs pass a value")]
     pub fn set_config(&self, config: GroupConfig) -> Result<(), Error> {
-        self.update_config(|current| current.replace_shown(&config))
-    }
-
-    /// Like [`set_config`](Self::set_config), for the hidden fields too.
-    #[doc(hidden)]
-    pub fn update_config(&self, change: impl FnOnce(&mut GroupConfig)) -> Result<(), Error> {
-        self.0.parts.cache.settings().update(change, self.0.parts.cache.store())?;
-        loop {
-            let view = self.0.parts.cluster.view();
-            self.0.parts.origin.resize_limit(&view);
-            // Retry if the view changed, or we could overwrite the limit that was computed for the newer view.
-            if self.0.parts.cluster.peek_view().number() == view.number() {
-                return Ok(());
-            }
-        }
-    }
-
-    pub(crate) fn cache(&self) -> &Arc<LocalCache> {
-        &self.0.parts.cache
-    }
-
-    pub(crate) fn marks(&self) -> &GroupMarks {
-        &self.0.parts.marks
-    }
-
-    pub(crate) fn invalidation_courier(&self) -> &Arc<InvalidationCourier> {
-        &self.0.paths.invalidations.courier
-    }
-
-    pub(crate) fn moves(&self) -> &Arc<GroupMoves> {
-        &self.0.parts.moves
-    }
-
-    pub(crate) fn write_state(&self) -> &Arc<WriteState> {
-        &self.0.parts.write_state
-    }
-
-    pub(crate) fn hot_copies(&self) -> &HotCopies {
-        &self.0.parts.hot_copies
-    }
-
-    pub(crate) fn copies(&self) -> Option<&GroupCopies> {
-        self.0.parts.copies.as_deref()
-    }
-
-    pub(crate) fn merger(&self) -> Option<&SplitMerger> {
-        self.0.parts.merger.as_ref()
-    }
-
-    pub(crate) fn healer(&self) -> Option<&SplitHealer> {
-        self.0.parts.healer.as_ref()
-    }
-
-    pub(crate) fn paths(&self) -> &GroupPaths {
-        &self.0.paths
-    }
-
-    pub(crate) fn host(&self) -> &dyn Any {
-        &*self.0.parts.node
-    }
-
-    /// Returns whether the group uses strong consistency.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn is_strong(&self) -> bool {
-        self.0.parts.cache.is_strong()
+        self.0.parts.update_config(|current| current.replace_shown(&config))
     }
 
     /// Returns the timeout for a request that has none of its own: [`TIMEOUT_DEFAULT`](crate::group::TIMEOUT_DEFAULT),
@@ -227,86 +152,88 @@ impl Group {
     pub fn has_origin(&self) -> bool {
         self.0.parts.cache.has_origin()
     }
+}
 
-    /// Returns why keys may have spellings that the group can't tell from other keys, unless its clients use only one.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn unknown_spellings(&self) -> Option<&'static str> {
-        self.0.parts.origin.get()?.loader().unknown_spellings().filter(|_| !self.config().has_one_spelling)
-    }
-
-    /// Returns the names of the cookies that have lately kept one of the origin's responses from being cached.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn blocking_cookies(&self) -> Option<String> {
-        self.0.parts.origin.get()?.loader().blocking_cookies()
-    }
-
-    /// Returns whether a lost value can be made again, so that its loss is no error.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn is_reproducible(&self) -> bool {
-        self.0.parts.cache.is_reproducible()
-    }
-
-    /// Returns whether the origin's keys are [paths with queries](Loader::has_queries_in_keys).
-    #[doc(hidden)]
-    #[must_use]
-    pub fn has_queries_in_keys(&self) -> bool {
-        self.0.parts.origin.get().is_some_and(Origin::has_queries_in_keys)
-    }
-
-    /// Returns whether puts and deletes are written to the origin before they are acknowledged.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn writes_through(&self) -> bool {
-        self.0.parts.origin.is_writable()
-    }
-
-    /// Returns whether the ttl of a put ends the key's life at the origin too. A flush could come after that time.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn writes_expiry_through(&self) -> bool {
-        self.0.parts.origin.get().is_some_and(crate::origin::Origin::applies_expiry)
-    }
-
-    /// Returns whether puts and deletes are journaled first and flushed to the origin later.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn writes_behind(&self) -> bool {
-        self.0.parts.cache.writes_behind()
+/// The parts and paths.
+#[doc(hidden)]
+impl Group {
+    pub fn parts(&self) -> &GroupParts {
+        &self.0.parts
     }
 
     #[inline]
-    pub(crate) fn peer_name(&self) -> &Arc<str> {
-        self.0.parts.cache.peer_name()
+    pub fn cache(&self) -> &Arc<LocalCache> {
+        &self.0.parts.cache
     }
 
-    /// Returns the group if a peer's request means it, and not one that is sharded differently (P12).
     #[inline]
-    pub(crate) fn if_known_as(self, peer_name: &str) -> Result<Self, Error> {
-        if **self.peer_name() == *peer_name { Ok(self) } else { Err(super::errors::unknown_group_error(peer_name)) }
+    pub fn origin(&self) -> &OriginCalls {
+        &self.0.parts.origin
     }
 
-    /// Handles a new member list. Running fetches of keys that this node lost or gained may no longer cache their
-    /// results (W3, W4). The node's share of `origin_budget` is recomputed.
-    pub(crate) fn change_view(&self, old: &View, new: &View) {
-        let moved = |key: &Key| {
-            let slot = Slot::of(self.peer_name(), key.as_bytes());
-            old.is_mine(slot, key.as_bytes()) != new.is_mine(slot, key.as_bytes())
-        };
-        self.0.parts.cache.detach_where(moved);
-        self.0.parts.origin.resize_limit(new);
+    #[inline]
+    pub fn counters(&self) -> &RequestCounters {
+        &self.0.parts.counters
     }
 
-    /// Frees the entries and the flusher, although requests may still hold the group.
-    pub(crate) fn release_resources(&self) {
-        self.0.paths.feed.close();
-        self.invalidation_courier().close();
-        self.0.parts.cache.detach_all_flights();
-        self.moves().close();
-        self.0.parts.cache.clear_store();
-        self.copies().into_iter().for_each(GroupCopies::close);
-        self.0.parts.journal.replicas().into_iter().for_each(|replicas| replicas.close_group(self.name()));
+    pub fn copies(&self) -> Option<&GroupCopies> {
+        self.0.parts.copies.as_deref()
+    }
+
+    pub fn reads(&self) -> &Arc<ReadPath> {
+        &self.0.paths.reads
+    }
+
+    pub fn server(&self) -> &Arc<GetServer> {
+        &self.0.paths.server
+    }
+
+    pub fn writes(&self) -> &Arc<WritePath> {
+        &self.0.paths.writes
+    }
+
+    #[inline]
+    pub fn edits(&self) -> &Arc<EditPath> {
+        &self.0.paths.edits
+    }
+
+    pub fn flushes(&self) -> &Arc<FlushPath> {
+        &self.0.paths.flushes
+    }
+
+    pub fn substitutes(&self) -> &Arc<Substitutes> {
+        &self.0.paths.substitutes
+    }
+
+    pub fn invalidations(&self) -> &InvalidationPath {
+        &self.0.paths.invalidations
+    }
+
+    pub fn courier(&self) -> &Arc<InvalidationCourier> {
+        &self.0.paths.invalidations.courier
+    }
+
+    pub fn feed(&self) -> &FeedState {
+        &self.0.paths.feed
+    }
+
+    pub fn scanner(&self) -> &KeyScanner {
+        &self.0.paths.scanner
+    }
+
+    pub fn fills(&self) -> Result<&Arc<FillPath>, Error> {
+        self.0.paths.fills.as_ref().ok_or_else(needless_ticket_error)
+    }
+
+    pub(crate) fn merger(&self) -> Option<&SplitMerger> {
+        self.0.parts.merger.as_ref()
+    }
+
+    pub(crate) fn healer(&self) -> Option<&SplitHealer> {
+        self.0.parts.healer.as_ref()
+    }
+
+    pub(crate) fn paths(&self) -> &GroupPaths {
+        &self.0.paths
     }
 }

@@ -41,7 +41,7 @@ impl SavedValues {
     #[must_use]
     pub fn expect<'a>(group: &Group, backlog: impl IntoIterator<Item = &'a PendingInvalidation>) -> Self {
         let slots = group.0.parts.cluster.view().own_slots().clone();
-        let arrival = group.moves().contents.expect_saved(&slots, |key| group.cache().slot_of(key));
+        let arrival = group.parts().moves.contents.expect_saved(&slots, |key| group.cache().slot_of(key));
         let mut values = Self { group: group.clone(), arrival, slots, invalidated: HashMap::new() };
         for pending in backlog {
             if let InvalidationTarget::Key(key) = &pending.target {
@@ -73,7 +73,7 @@ impl SavedValues {
                 self.slots = self.slots.intersection(&group.0.parts.ownership.unclaimed());
                 return if self.slots.is_empty() { Err("their keys have had another owner meanwhile") } else { Ok(()) };
             }
-            if began.elapsed() >= REPORTS_WAIT && group.moves().contents.set_awaited(self.arrival, true) {
+            if began.elapsed() >= REPORTS_WAIT && group.parts().moves.contents.set_awaited(self.arrival, true) {
                 tracing::warn!(group = %group.name(), "the saved values are used once more members run");
             }
             backoff.wait(cluster).await;
@@ -106,7 +106,7 @@ impl SavedValues {
             }
         }
         // A stopping peer may have left its backlog to this node.
-        self.apply_invalidations(group.pending_invalidations())?;
+        self.apply_invalidations(group.courier().pending())?;
         if possible_reports < peers_needed {
             return Err("too few members can tell whether their keys have had another owner meanwhile");
         }
@@ -122,7 +122,7 @@ impl SavedValues {
                 InvalidationTarget::Marks(raised) => marks.extend(raised.into_iter().map(|mark| (mark, cutoff))),
             }
         }
-        self.group.marks().merge(&marks).map_err(|_| "an invalidation of them has a time that is far ahead")
+        self.group.parts().marks.merge(&marks).map_err(|_| "an invalidation of them has a time that is far ahead")
     }
 
     fn invalidate_key(&mut self, key: Key, cutoff: HybridTime) {
@@ -135,7 +135,7 @@ impl SavedValues {
         let Ok(key) = Key::copy_from(key) else { return };
         let is_invalidated = self.invalidated.get(&key).is_some_and(|until| version.reading() <= *until);
         if self.slots.contains(slot) && !is_invalidated {
-            let contents = &self.group.moves().contents;
+            let contents = &self.group.parts().moves.contents;
             let store = || contents.store_arrived(self.arrival, &key, version, slot, store);
             self.group.cache().loads().with_key_locked(&key, store);
         }
@@ -144,14 +144,14 @@ impl SavedValues {
 
 impl Drop for SavedValues {
     fn drop(&mut self) {
-        self.group.moves().contents.end_arrival(self.arrival, |key| self.group.cache().slot_of(key));
+        self.group.parts().moves.contents.end_arrival(self.arrival, |key| self.group.cache().slot_of(key));
     }
 }
 
 /// Gets the report of `peer`, or `None` if it does not answer. Also returns whether it has sent its marks.
 async fn ask_for_report(group: &Group, peer: Arc<str>, last_run: LastRun) -> Option<(AbsenceReport, bool)> {
-    let has_sent_marks = group.marks().exchange_with(&peer).await;
-    let call = call::absence(group.peer_name().clone(), last_run);
+    let has_sent_marks = group.parts().marks.exchange_with(&peer).await;
+    let call = call::absence(group.cache().peer_name().clone(), last_run);
     match group.0.parts.cluster.ask(&peer, call, REPORT_TIMEOUT).await {
         Ok(report) => Some((report, has_sent_marks)),
         Err(failure) => failure.is_unknown_call().then(|| (AbsenceReport::default(), has_sent_marks)),

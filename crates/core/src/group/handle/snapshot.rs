@@ -36,20 +36,6 @@ pub struct SavedEntry<'a> {
     pub rank: EvictionRank,
 }
 
-#[doc(hidden)]
-impl Group {
-    /// Returns what identifies the group's origin and its current secrets in a snapshot. It is empty without an origin.
-    #[must_use]
-    pub fn origin_identity(&self) -> Vec<u8> {
-        let calls = &self.0.parts.origin;
-        let Some(origin) = calls.get() else { return Vec::new() };
-        let mut identity = b"loader ".to_vec();
-        identity.extend(calls.definition_id().into_iter().flat_map(u64::to_le_bytes));
-        identity.extend(origin.loader().source_id(0).unwrap_or_default());
-        identity
-    }
-}
-
 /// A scan of a group that acknowledges no more changes.
 pub struct FrozenGroup<'a> {
     group: &'a Group,
@@ -79,7 +65,7 @@ impl<'a> FrozenGroup<'a> {
         let unclaimed = parts.ownership.unclaimed();
         let current = unclaimed.difference(&parts.ownership.slots().purging(&unclaimed));
         let released = Slot::all().collect::<SlotSet>().difference(&current);
-        group.paths().feed.is_connected().is_none().then_some(Self {
+        group.feed().is_connected().is_none().then_some(Self {
             group,
             committing,
             released,
@@ -121,7 +107,7 @@ impl<'a> FrozenGroup<'a> {
 /// Returns whether the key has an unflushed record, which is authoritative and has its own file (B3).
 fn has_record(group: &Group, key: &[u8]) -> bool {
     let journal = &group.0.parts.journal;
-    group.writes_behind() && Key::copy_from(key).is_ok_and(|key| journal.newest_version(&key).is_some())
+    group.cache().writes_behind() && Key::copy_from(key).is_ok_and(|key| journal.newest_version(&key).is_some())
 }
 
 /// A group that takes saved entries.

@@ -51,7 +51,7 @@ struct GroupSweep {
 
 impl GroupSweep {
     fn start(group: Group) -> Self {
-        let (own_tally, copies_tally) = group.sweep_all_parts(FIRST_STEP_LEN);
+        let (own_tally, copies_tally) = group.parts().sweep(FIRST_STEP_LEN);
         let mut sweep = Self { group, own: SweepCredit::default(), copies: SweepCredit::default() };
         sweep.own.record(own_tally);
         sweep.copies.record(copies_tally);
@@ -86,26 +86,5 @@ impl SweepCredit {
 
     fn is_left(&self) -> bool {
         self.0 > 0
-    }
-}
-
-impl Group {
-    /// Scans up to `entries_max` entries and frees the expired ones. Returns how many were removed.
-    #[doc(hidden)]
-    pub fn sweep(&self, entries_max: usize) -> usize {
-        let (own, _copies) = self.sweep_all_parts(entries_max);
-        own.removed
-    }
-
-    /// Returns what it has found in the group's own store, and among the copies.
-    fn sweep_all_parts(&self, entries_max: usize) -> (SweepTally, SweepTally) {
-        let now = self.0.parts.cache.now();
-        self.0.parts.cache.tickets().sweep(now);
-        self.0.parts.counters.hot_keys.maintain(now);
-        self.0.parts.curve.update(now);
-        let copies = self.copies().map(|copies| copies.sweep(now, entries_max)).unwrap_or_default();
-        self.merger().into_iter().for_each(|merger| merger.sweep(now));
-        self.healer().into_iter().for_each(|healer| healer.sweep(now));
-        (self.0.parts.cache.store().sweep_and_tally(now, entries_max), copies)
     }
 }

@@ -1,9 +1,6 @@
 //! The methods of [`Group`] that change or invalidate values.
 
-use std::{any::Any, sync::Arc, time::Duration};
-
-use bytes::Bytes;
-use futures_util::future::{BoxFuture, join_all};
+use std::{sync::Arc, time::Duration};
 
 use super::Group;
 use crate::{
@@ -17,9 +14,8 @@ use crate::{
         marks::MARKS_AT_ONCE_MAX,
         write::WriteOptions,
     },
-    message::{Condition, PeerWrite, Settlement, WriteOp},
+    message::{Condition, WriteOp},
     ports::change_feed::ChangeFeed,
-    stats::Protocol,
     store::Mark,
 };
 
@@ -105,28 +101,6 @@ impl Group {
         self.0.paths.writes.write(key.as_ref(), op, options).await
     }
 
-    /// Executes a write that a peer forwarded. It is never forwarded again.
-    ///
-    /// # Errors
-    ///
-    /// As for [`put`](Self::put); [`ErrorKind::OwnerUnreachable`] also if this node isn't the owner.
-    #[doc(hidden)]
-    pub async fn serve_write(&self, write: PeerWrite, protocol: Protocol) -> Result<Version, Error> {
-        self.0.paths.writes.serve_write(write, protocol).await
-    }
-
-    /// Applies `steps` to `key` atomically with the [`Editor`] named `editor`, and returns their results. The edit
-    /// takes effect at most once, and may still do so after the caller has cancelled.
-    ///
-    /// # Errors
-    ///
-    /// As for [`put`](Self::put), or the editor's own. [`ErrorKind::Invalid`] if the group has an origin or this node
-    /// lacks the editor. Only after [`ErrorKind::Indeterminate`] may the key have changed.
-    #[doc(hidden)]
-    pub async fn edit(&self, key: &Key, editor: &str, steps: Bytes, timeout: Duration) -> Result<Bytes, Error> {
-        self.0.paths.edits.edit(key, editor, steps, timeout).await
-    }
-
     /// Adds `by` to a counter atomically, and returns the sum. A counter is a signed 64-bit integer in decimal text.
     /// A missing key counts as 0 and gets `ttl_if_new`, or else the group's ttl. An existing key keeps its expiry.
     /// An increment that the caller cancels may still take effect.
@@ -141,7 +115,7 @@ impl Group {
         ttl_if_new: Option<Duration>,
         timeout: Duration,
     ) -> Result<i64, Error> {
-        Increment::sum_of(&self.edit(key, Increment.name(), Increment::steps(by, ttl_if_new), timeout).await?)
+        Increment::sum_of(&self.edits().edit(key, Increment.name(), Increment::steps(by, ttl_if_new), timeout).await?)
     }
 
     /// Sets the remaining ttl of `key`, and returns `false` if the key is missing. With `None` the key never expires,
@@ -151,7 +125,7 @@ impl Group {
     ///
     /// As for [`put`](Self::put), and [`ErrorKind::Invalid`] if the group has an origin.
     pub async fn set_ttl(&self, key: &Key, ttl: Option<Duration>, timeout: Duration) -> Result<bool, Error> {
-        Ok(SetTtl::has_found(&self.edit(key, SetTtl.name(), SetTtl::steps(ttl), timeout).await?))
+        Ok(SetTtl::has_found(&self.edits().edit(key, SetTtl.name(), SetTtl::steps(ttl), timeout).await?))
     }
 
     /// Invalidates every cached value that has one of `tags`, on all nodes. The origin is not modified.
@@ -165,10 +139,7 @@ impl Group {
             let message = format!("{} tags in one request: the limit is {MARKS_AT_ONCE_MAX}", tags.len());
             return Err(Error::new(ErrorKind::Invalid, message));
         }
-        let invalidations = &self.0.paths.invalidations;
-        let marks = invalidations.marks_for_tags(tags);
-        let parts = marks.chunks(MARKS_AT_ONCE_MAX).map(|marks| invalidations.invalidate_marks(marks.into(), timeout));
-        join_all(parts).await.into_iter().collect()
+        self.0.paths.invalidations.invalidate_tags(tags, timeout).await
     }
 
     /// Invalidates every cached value of the group, on all nodes. The origin is not modified.
@@ -199,32 +170,5 @@ impl Group {
     /// current within `timeout`.
     pub async fn sync(&self, timeout: Duration) -> Result<(), Error> {
         self.0.parts.cluster.runtime().run(|| self.0.paths.feed.sync(timeout)).await
-    }
-
-    /// Makes another node listen in place of this one, and waits until the group no longer depends on this one to
-    /// vouch.
-    #[doc(hidden)]
-    pub async fn hand_over_feed(&self) {
-        self.0.paths.feed.hand_over().await;
-    }
-
-    /// Acquires a permit for one origin request, from the same limit as loads. Dropping the returned value releases it.
-    ///
-    /// If this node was paused, it also checks here whether a peer has taken over its keys (A1). So choose the writes
-    /// to flush only after acquiring the permit. A node gets none without a quorum, or once it has stopped.
-    #[doc(hidden)]
-    pub fn origin_turn(&self) -> BoxFuture<'static, Box<dyn Any + Send>> {
-        self.0.paths.flushes.origin_turn()
-    }
-
-    /// Persists the outcomes of flushed writes. The next write of these keys may be flushed only after this succeeds
-    /// (B2, B5).
-    ///
-    /// # Errors
-    ///
-    /// Returns an [`Error`] if the outcomes did not reach enough disks. The caller must report them again.
-    #[doc(hidden)]
-    pub async fn flushed(&self, settlements: Vec<Settlement>) -> Result<(), Error> {
-        self.0.paths.flushes.settle(settlements).await
     }
 }

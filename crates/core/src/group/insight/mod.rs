@@ -7,11 +7,10 @@ mod spans;
 
 pub(super) use self::{
     curve::CurveCounters,
-    requests::RequestCounters,
     spans::{GroupSpans, describe_answer, run_in},
 };
 pub use self::{
     curve::{CurvePoint, MissRatioCurve},
     hot_keys::{HOT_KEYS_MAX, HotKey},
-    requests::FailedRequests,
+    requests::{FailedRequests, RequestCounters},
 };

@@ -23,16 +23,17 @@ pub struct FailedRequests {
     pub writes: Failures,
 }
 
-pub(in crate::group) struct RequestCounters {
+/// Counts the requests of one group's callers on this node.
+pub struct RequestCounters {
     cache: Arc<LocalCache>,
     origin: Arc<OriginCalls>,
     /// The misses that the owner answered from its store.
     owner_hits: Striped,
     /// The writes that this node has answered as their owner, without failures. Each command of an edit counts.
-    pub(in crate::group) writes: Striped,
+    writes: Striped,
     pub(in crate::group) hot_keys: HotKeyTracker,
     pub(in crate::group) failed: FailedRequests,
-    pub(in crate::group) undecodable: Counter,
+    undecodable: Counter,
 }
 
 impl RequestCounters {
@@ -90,8 +91,8 @@ impl RequestCounters {
         self.hot_keys.sample_get(key, self.writes.increment());
     }
 
-    /// Counts a read that is no get of its own.
-    pub(in crate::group) fn count_read(&self, key: &[u8], is_hit: bool) {
+    /// Counts a read that shares the get of another.
+    pub fn count_read(&self, key: &[u8], is_hit: bool) {
         let stats = self.cache.stats();
         self.hot_keys.sample_get(key, if is_hit { &stats.hits_main } else { &stats.misses }.increment());
     }
@@ -99,5 +100,24 @@ impl RequestCounters {
     pub(in crate::group) fn cluster_hits(&self) -> u64 {
         let stats = self.cache.stats();
         stats.hits_main.sum() + stats.hits_hot.sum() + stats.stale_hits.sum() + self.owner_hits.sum()
+    }
+
+    /// Returns the requests that have failed.
+    #[must_use]
+    pub fn failed_requests(&self) -> &FailedRequests {
+        &self.failed
+    }
+
+    /// Counts the cached values that a caller on this node could not decode.
+    #[must_use]
+    pub fn undecodable_values(&self) -> &Counter {
+        &self.undecodable
+    }
+
+    /// Returns how many writes this node has answered as their owner, without failures. Each Redis command counts once
+    /// for each of its keys.
+    #[must_use]
+    pub fn client_writes(&self) -> u64 {
+        self.writes.sum()
     }
 }

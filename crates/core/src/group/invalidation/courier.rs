@@ -49,7 +49,8 @@ const WARN_EVERY: Duration = Duration::from_secs(60);
 /// How often a stopping node looks whether its backlog is delivered.
 const STOP_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-pub(crate) struct InvalidationCourier {
+/// Repeats the invalidations that have not arrived yet.
+pub struct InvalidationCourier {
     cluster: Arc<Cluster>,
     cache: Arc<LocalCache>,
     marks: Arc<GroupMarks>,
@@ -75,7 +76,8 @@ impl InvalidationCourier {
         }
     }
 
-    pub(crate) fn stats(&self) -> BacklogStats {
+    /// Describes the invalidations that this node has not delivered yet.
+    pub fn stats(&self) -> BacklogStats {
         let stats = self.backlog.lock().stats();
         BacklogStats { is_full: stats.is_full && !self.may_drop_group(), ..stats }
     }
@@ -91,7 +93,7 @@ impl InvalidationCourier {
     }
 
     /// Waits until the invalidations so far are delivered, or until `deadline`. Returns how many are left.
-    pub(crate) async fn wait_until_delivered(&self, deadline: Instant) -> usize {
+    pub async fn wait_until_delivered(&self, deadline: Instant) -> usize {
         let started_at = Instant::now();
         loop {
             let left = self.backlog.lock().pending_from(started_at);
@@ -244,8 +246,8 @@ impl InvalidationCourier {
 
 /// How the backlog of a stopping node moves to a peer.
 impl InvalidationCourier {
-    /// Lists the invalidations that are not delivered yet, including those whose callers still wait.
-    pub(crate) fn pending(&self) -> Vec<PendingInvalidation> {
+    /// Lists the invalidations that this node has not delivered yet.
+    pub fn pending(&self) -> Vec<PendingInvalidation> {
         let backlog = self.backlog.lock();
         backlog.all().map(|it| it.cutoff.describe(it.target.clone(), &self.cluster)).collect()
     }

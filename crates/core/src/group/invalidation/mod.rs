@@ -13,15 +13,18 @@ pub(super) mod previous_release;
 
 use std::{collections::BTreeSet, future::pending, sync::Arc, time::Duration};
 
-use futures_util::future::{BoxFuture, join_all};
+use futures_util::future::{BoxFuture, join_all, join3};
 use tokio::time::{Instant, sleep_until, timeout, timeout_at};
 
-pub use self::backlog::{BacklogStats, INVALIDATION_BACKLOG_MAX};
+pub(super) use self::keys::KeyRemoval;
 use self::{
     backlog::Invalidation,
     keys::{InvalidationOutcome, KeyInvalidator},
 };
-pub(super) use self::{courier::InvalidationCourier, keys::KeyRemoval};
+pub use self::{
+    backlog::{BacklogStats, INVALIDATION_BACKLOG_MAX},
+    courier::InvalidationCourier,
+};
 use super::{
     admission::GroupAdmission,
     cache::LocalCache,
@@ -38,14 +41,14 @@ use crate::{
     message::{InvalidationTarget, TIMEOUT_MAX},
     ownership::SlotGate,
     ports::change_feed::Changed,
-    store::{Mark, Tag},
+    store::{Mark, Tag, section::Section},
 };
 
 /// The maximum number of keys in one [`Group::invalidate_many`](crate::Group::invalidate_many).
 pub const INVALIDATE_MANY_MAX: usize = 1_000;
 
 /// Checks the number and the form of the keys that one request invalidates.
-pub(super) fn check_invalidated_keys(keys: &[impl AsRef<[u8]>]) -> Result<(), Error> {
+fn check_invalidated_keys(keys: &[impl AsRef<[u8]>]) -> Result<(), Error> {
     if keys.len() > INVALIDATE_MANY_MAX {
         let message = format!("{} keys in one request: the limit is {INVALIDATE_MANY_MAX}", keys.len());
         return Err(Error::new(ErrorKind::Invalid, message));
@@ -71,7 +74,8 @@ const RETRY_AFTER: Duration = Duration::from_secs(1);
 
 type AttemptResult = Result<InvalidationOutcome, Error>;
 
-pub(super) struct InvalidationPath {
+/// Accepts the invalidations of this node's callers, and delivers them.
+pub struct InvalidationPath {
     cluster: Arc<Cluster>,
     gate: Arc<SlotGate>,
     cache: Arc<LocalCache>,
@@ -145,8 +149,39 @@ impl InvalidationPath {
         join_all(deliveries).await.into_iter().try_for_each(|result| result.map(drop))
     }
 
+    pub(super) async fn invalidate_tags<T: AsRef<[u8]>>(&self, tags: &[T], timeout: Duration) -> Result<(), Error> {
+        let marks = self.marks_for_tags(tags);
+        let parts = marks.chunks(MARKS_AT_ONCE_MAX).map(|marks| self.invalidate_marks(marks.into(), timeout));
+        join_all(parts).await.into_iter().collect()
+    }
+
+    /// Invalidates keys, any number of tags and, with `all`, the whole group. If a key is malformed or there are too
+    /// many, nothing is invalidated.
+    pub async fn invalidate_selection(
+        &self,
+        keys: &[impl AsRef<[u8]>],
+        tags: &[impl AsRef<[u8]>],
+        all: bool,
+        timeout: Duration,
+    ) -> Result<(), Error> {
+        check_invalidated_keys(keys)?;
+        // The parts run together, so that one that fails or waits does not keep the others from being accepted.
+        let whole_group = async { if all { self.invalidate_marks(vec![Mark::All], timeout).await } else { Ok(()) } };
+        let tags = join_all(tags.chunks(MARKS_AT_ONCE_MAX).map(|tags| self.invalidate_tags(tags, timeout)));
+        let (whole_group, tags, keys) = join3(whole_group, tags, self.invalidate_keys(keys, timeout)).await;
+        keys.and(whole_group).and(tags.into_iter().collect())
+    }
+
+    /// Invalidates the keys of `section` and cancels their fill tickets, on the nodes that have sections.
+    pub async fn invalidate_section(&self, section: Section, timeout: Duration) -> Result<(), Error> {
+        if !self.cluster.can_broadcast_marks() {
+            return Ok(());
+        }
+        self.invalidate_marks(vec![Mark::Tag(section.tag())], timeout).await
+    }
+
     /// Returns the distinct marks that `names` hash to, in all spellings in which keys may have those tags.
-    pub(super) fn marks_for_tags<T: AsRef<[u8]>>(&self, names: &[T]) -> Vec<Mark> {
+    fn marks_for_tags<T: AsRef<[u8]>>(&self, names: &[T]) -> Vec<Mark> {
         let mut tags = BTreeSet::new();
         for name in names.iter().map(AsRef::as_ref) {
             tags.insert(Tag::of(name));

@@ -345,7 +345,7 @@ mod tests {
     async fn many_writes_do_not_cost_the_values_of_a_silent_member() {
         let node = Node::new(node_config("a", FakeNetwork::with_claims()), members(&["a", "b"])).unwrap();
         let group = node.open_group("g", GroupConfig::default(), None).unwrap();
-        let (moves, slot) = (group.moves(), Slot::of("g", b"{tag}"));
+        let (moves, slot) = (&group.parts().moves, Slot::of("g", b"{tag}"));
         let source = contents::ValueSource::Release(contents::Release {
             from: "b".into(),
             term: Version::ZERO,

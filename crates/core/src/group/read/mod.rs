@@ -5,9 +5,11 @@ mod load;
 mod load_lock;
 mod many;
 mod peek;
+mod probe;
 mod remote_batch;
 mod remote_get;
 mod response;
+mod response_room;
 mod serve;
 mod slow_batch;
 mod wait;
@@ -18,12 +20,12 @@ use futures_util::future::BoxFuture;
 use tokio::time::Instant;
 
 pub(super) use self::load_lock::LoadLocks;
-pub(crate) use self::serve::GetServer;
 use self::{
     gather::{Gathering, LoadGatherer},
     response::PeerResponses,
     wait::{Recipient, Waited},
 };
+pub use self::{response_room::Gathered, serve::GetServer};
 use super::{
     admission::{GroupAdmission, LoadCompleter},
     answer::Answer,
@@ -56,7 +58,7 @@ enum GetProgress {
 
 /// Runs the gets of this node's callers, and the loads and peer requests that they cause. The tasks that it starts
 /// keep it and the node alive.
-pub(super) struct ReadPath {
+pub struct ReadPath {
     cluster: Arc<Cluster>,
     cache: Arc<LocalCache>,
     origin: Arc<OriginCalls>,

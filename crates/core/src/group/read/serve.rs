@@ -32,7 +32,7 @@ use crate::{
 };
 
 /// Answers peers' gets from the store, and joins the loads of this node's callers for the rest.
-pub(crate) struct GetServer {
+pub struct GetServer {
     cluster: Arc<Cluster>,
     cache: Arc<LocalCache>,
     origin: Arc<OriginCalls>,
@@ -57,12 +57,11 @@ impl GetServer {
         }
     }
 
-    /// Serves a batch of requests, and returns the replies in order.
-    pub(in crate::group) fn serve_all(
-        self: &Arc<Self>,
-        requests: Vec<ReceivedGet>,
-        protocol: Protocol,
-    ) -> Vec<ServeResult> {
+    /// Serves a batch of peer requests and returns the replies in order. Misses on keys that this node owns are loaded
+    /// in batches if the loader supports it.
+    ///
+    /// Requests are never forwarded, except by a stand-in that can reach the owner (G3).
+    pub fn serve_all(self: &Arc<Self>, requests: Vec<ReceivedGet>, protocol: Protocol) -> Vec<ServeResult> {
         let mut batch = Vec::new();
         let replies = self.serve_without_loading(requests, protocol, &mut batch);
         self.reads.spawn_loads(batch);
@@ -140,7 +139,7 @@ impl GetServer {
     }
 
     /// Serves one request. The task's [`TraceHeaders`] name the parent of its span.
-    pub(in crate::group) async fn serve(
+    pub(crate) async fn serve(
         self: &Arc<Self>,
         request: ReceivedGet,
         protocol: Protocol,

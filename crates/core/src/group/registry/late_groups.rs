@@ -192,7 +192,7 @@ impl GroupRegistry {
     /// Gives a new group the write state that was kept for it. Call this before requests can find the group.
     pub(super) fn import_kept_write_state(&self, group: &Group) {
         let kept: Vec<_> =
-            self.late_groups.kept.lock().extract_if(.., |kept| kept.group == *group.peer_name()).collect();
+            self.late_groups.kept.lock().extract_if(.., |kept| kept.group == *group.cache().peer_name()).collect();
         for KeptWriteState { key, outcome, received_at, runtime, .. } in kept {
             match outcome {
                 Some(write) => {
@@ -203,7 +203,7 @@ impl GroupRegistry {
                 None if self
                     .cluster
                     .peek_view()
-                    .is_mine(Slot::of(group.peer_name(), key.as_bytes()), key.as_bytes()) =>
+                    .is_mine(Slot::of(group.cache().peer_name(), key.as_bytes()), key.as_bytes()) =>
                 {
                     let _context = runtime.enter();
                     group.0.parts.write_state.inherit_guard(&key);

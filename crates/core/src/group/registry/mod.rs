@@ -11,7 +11,9 @@ use futures_util::future::join_all;
 use parking_lot::RwLock;
 
 use self::{late_groups::LateGroups, weak::WeakGroup};
-use super::{cache::plain_name_of, config::GroupConfig, errors::unknown_group_error, handle::Group};
+use super::{
+    cache::plain_name_of, config::GroupConfig, copies::GroupCopies, errors::unknown_group_error, handle::Group,
+};
 use crate::{
     Error, ErrorKind, Moment, Version,
     cluster::Cluster,
@@ -55,7 +57,7 @@ impl GroupTable {
     fn insert(&mut self, group: &Group) {
         let hot_lease = group.config().hot_lease;
         self.hot_lease = self.hot_lease.max(Some(hot_lease));
-        if group.writes_behind() {
+        if group.cache().writes_behind() {
             let known = self.write_behind_lease.into_iter();
             self.write_behind_lease = known.chain([hot_lease]).filter(|lease| !lease.is_zero()).min();
             self.write_behind.push(WeakGroup::of(group));
@@ -84,7 +86,7 @@ impl GroupRegistry {
     }
 
     pub(crate) fn get_for_peer(&self, peer_name: &str) -> Result<Group, Error> {
-        self.get(plain_name_of(peer_name))?.if_known_as(peer_name)
+        if_known_as(self.get(plain_name_of(peer_name))?, peer_name)
     }
 
     /// Opens the group that `create` returns. `keep` gets it once it is ready for requests.
@@ -112,7 +114,7 @@ impl GroupRegistry {
         }
         let group = create(name, config);
         self.import_kept_write_state(&group);
-        group.moves().expect_earlier_releases();
+        group.parts().moves.expect_earlier_releases();
         groups.insert(&group);
         keep(&group);
         drop(groups);
@@ -140,7 +142,7 @@ impl GroupRegistry {
             release(group.name());
         }
         drop(registry);
-        groups.iter().for_each(Group::release_resources);
+        groups.iter().for_each(release_resources);
         Ok(())
     }
 
@@ -201,7 +203,9 @@ impl GroupRegistry {
     pub(crate) fn receiving_unique_values(&self, slots: &SlotSet) -> SlotSet {
         let released = self.ownership.slots().acquired_by_release(slots);
         let groups = self.all();
-        SlotSet::union_of(groups.iter().filter(|it| it.merger().is_some()).map(|it| it.moves().receiving(&released)))
+        SlotSet::union_of(
+            groups.iter().filter(|it| it.merger().is_some()).map(|it| it.parts().moves.receiving(&released)),
+        )
     }
 
     /// Merges the values that the groups have set aside with those of the `slots` that `from` has released (M1).
@@ -232,13 +236,30 @@ impl GroupRegistry {
         let dropped = spawn_blocking(move || {
             for group in groups {
                 group.0.parts.cache.detach(&slots);
-                group.purge(&slots, &kept);
+                group.parts().purge(&slots, &kept);
             }
         });
         if dropped.await.is_err() {
             tracing::error!("failed to drop the outdated entries of moved slots");
         }
     }
+}
+
+/// Returns the group if a peer's request means it, and not one that is sharded differently (P12).
+#[inline]
+pub(crate) fn if_known_as(group: Group, peer_name: &str) -> Result<Group, Error> {
+    if **group.cache().peer_name() == *peer_name { Ok(group) } else { Err(unknown_group_error(peer_name)) }
+}
+
+/// Frees the entries and the flusher, although requests may still hold the group.
+fn release_resources(group: &Group) {
+    group.feed().close();
+    group.courier().close();
+    group.cache().detach_all_flights();
+    group.parts().moves.close();
+    group.cache().clear_store();
+    group.copies().into_iter().for_each(GroupCopies::close);
+    group.parts().journal.replicas().into_iter().for_each(|replicas| replicas.close_group(group.name()));
 }
 
 /// Checks that `name` is a valid group name: `[a-z0-9][a-z0-9_-]{0,63}`.

@@ -47,7 +47,7 @@ impl WritePath {
             if self.journal.newest_version(&write.key).is_none() {
                 let op = match write.op {
                     WriteOp::Put { value, ttl }
-                        if is_stored && (self.origin.is_writable() || self.cache.writes_behind()) =>
+                        if is_stored && (self.origin.writes_through() || self.cache.writes_behind()) =>
                     {
                         alias::marked_put(value, ttl, &write.key)
                     }

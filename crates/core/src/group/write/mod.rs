@@ -85,7 +85,7 @@ impl Default for WriteOptions {
 
 /// Routes the writes of this node's callers, and executes those of the keys that this node owns. The tasks that it
 /// starts keep it and the node alive.
-pub(super) struct WritePath {
+pub struct WritePath {
     cluster: Arc<Cluster>,
     cache: Arc<LocalCache>,
     origin: Arc<OriginCalls>,
@@ -186,7 +186,7 @@ impl WritePath {
         let drops_cached = match op {
             WriteOp::Put { .. } => false,
             WriteOp::Delete => {
-                self.cache.is_reproducible() && !self.origin.is_writable() && !self.cache.writes_behind()
+                self.cache.is_reproducible() && !self.origin.writes_through() && !self.cache.writes_behind()
             }
             WriteOp::Invalidate { ends_guard } => !ends_guard,
         };
@@ -312,7 +312,7 @@ impl WritePath {
     }
 
     /// Executes a write that a peer forwarded. It is never forwarded again.
-    pub(super) async fn serve_write(self: &Arc<Self>, write: PeerWrite, protocol: Protocol) -> Result<Version, Error> {
+    pub async fn serve_write(self: &Arc<Self>, write: PeerWrite, protocol: Protocol) -> Result<Version, Error> {
         self.cache.stats().server_requests.of(protocol).add(1);
         self.check_write(&write)?;
         let slot = Slot::of(self.cache.peer_name(), write.key.as_bytes());
@@ -333,7 +333,10 @@ impl WritePath {
     #[inline]
     pub(super) fn check_op(&self, op: &WriteOp) -> Result<(), Error> {
         let WriteOp::Put { value, .. } = op else { return Ok(()) };
-        if self.cache.has_origin() && !self.origin.is_writable() && !self.cache.writes_behind() && !self.is_cache_aside
+        if self.cache.has_origin()
+            && !self.origin.writes_through()
+            && !self.cache.writes_behind()
+            && !self.is_cache_aside
         {
             let message =
                 "the group has an origin and takes no writes: change the origin, or delete the key to drop its copies";

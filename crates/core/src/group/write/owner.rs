@@ -194,7 +194,7 @@ impl WritePath {
 
     /// Returns whether a write needs nothing but this node's store.
     fn may_skip_queue(&self, write: &PeerWrite, slot: Slot) -> bool {
-        let reaches_origin = (self.origin.is_writable() || self.cache.writes_behind())
+        let reaches_origin = (self.origin.writes_through() || self.cache.writes_behind())
             && !matches!(write.op, WriteOp::Invalidate { .. });
         let needs_read =
             write.condition != Condition::Always && (self.cache.has_origin() || self.moves.may_lack_values(slot));
@@ -268,7 +268,7 @@ impl WritePath {
             if is_change && self.cache.writes_behind() {
                 return self.write_behind(write, locked, &on_success).await;
             }
-            if !(is_change && self.origin.is_writable()) {
+            if !(is_change && self.origin.writes_through()) {
                 // Without a fresh entry, step 3 has asked the origin, which the store cannot repeat.
                 let has_asked = self.cache.has_origin() && self.cache.fresh_entry(key).is_none();
                 let condition = if has_asked { Condition::Always } else { write.condition };
@@ -375,7 +375,7 @@ impl WritePath {
             let is_from_later_put = Some(version) > done.version && load_start == version.reading();
             Some(version) == done.version || is_from_later_put
         });
-        if (self.origin.is_writable() || self.cache.writes_behind()) && done.version.is_some() && !is_cached {
+        if (self.origin.writes_through() || self.cache.writes_behind()) && done.version.is_some() && !is_cached {
             self.hot_copies.end_leases(key, slot, Some(write.deadline)).await?;
             self.cache.loads().with_key_locked(key, || self.moves.drop_replaced_entry(key, slot));
         }

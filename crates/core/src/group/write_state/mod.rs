@@ -291,12 +291,15 @@ mod tests {
         for (count, is_other_cacheable) in [(10, true), (UNCACHEABLE_MAX, true), (UNCACHEABLE_MAX + 1, false)] {
             let (from, to) = (group(), group());
             let (now, wait) = (from.cache().now(), from.config().hard_timeout);
-            (0..count).for_each(|number| from.write_state().uncacheable.add(&key(number), now, wait));
+            (0..count).for_each(|number| from.parts().write_state.uncacheable.add(&key(number), now, wait));
             let (mut carried, mut room) = (ReleasedState::default(), CARRIED_LEN_MAX);
-            from.write_state().export_uncacheable_keys(&Slot::all().collect(), &mut carried, &mut room);
+            from.parts().write_state.export_uncacheable_keys(&Slot::all().collect(), &mut carried, &mut room);
             assert!(carried.write_outcomes.len() <= UNCACHEABLE_MAX + 1 && room >= CARRIED_LEN_MAX / 2);
-            carried.write_outcomes.iter().for_each(|remembered| to.write_state().import_write_outcome(remembered));
-            let is_cacheable = |number, at| to.write_state().uncacheable.is_cacheable(&key(number), || at);
+            carried
+                .write_outcomes
+                .iter()
+                .for_each(|remembered| to.parts().write_state.import_write_outcome(remembered));
+            let is_cacheable = |number, at| to.parts().write_state.uncacheable.is_cacheable(&key(number), || at);
             assert!((0..count).all(|number| !is_cacheable(number, now)));
             assert_eq!(is_cacheable(count, now), is_other_cacheable, "of {count}");
             assert!(is_cacheable(0, now + wait) && is_cacheable(count, now + wait));
@@ -306,10 +309,10 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn uncacheable_group_moves_with_a_slot_that_has_no_listed_key() {
         let (from, to) = (group(), group());
-        from.write_state().uncacheable.add_all(from.cache().now(), from.config().hard_timeout);
+        from.parts().write_state.uncacheable.add_all(from.cache().now(), from.config().hard_timeout);
         let (mut carried, mut room) = (ReleasedState::default(), CARRIED_LEN_MAX);
-        from.write_state().export_uncacheable_keys(&Slot::all().take(1).collect(), &mut carried, &mut room);
-        carried.write_outcomes.iter().for_each(|remembered| to.write_state().import_write_outcome(remembered));
-        assert!(!to.write_state().uncacheable.is_cacheable(&key(0), || to.cache().now()));
+        from.parts().write_state.export_uncacheable_keys(&Slot::all().take(1).collect(), &mut carried, &mut room);
+        carried.write_outcomes.iter().for_each(|remembered| to.parts().write_state.import_write_outcome(remembered));
+        assert!(!to.parts().write_state.uncacheable.is_cacheable(&key(0), || to.cache().now()));
     }
 }

@@ -41,7 +41,7 @@ fn node(network: &FakeNetwork, clock: &Arc<TokioClock>, name: &str, names: &[&st
 
 /// A node refuses to give slots back while it waits for their entries, which no peer sends in these tests.
 fn give_up_entries(node: &Node, slots: &SlotSet) {
-    node.group("g").expect("the group").purge(slots, &PurgeExemptions::default());
+    node.group("g").expect("the group").parts().purge(slots, &PurgeExemptions::default());
 }
 
 /// State received with a slot is passed to the next claimer, even if its claim arrives before the slot is served (C2).
@@ -263,7 +263,7 @@ async fn late_response_to_an_earlier_claim_leaves_the_guards_of_a_later_one() {
     for term in [claim.term, Version::ZERO] {
         let answers = vec![(claim.slots.clone(), ClaimResponse::Released { was_active: true })];
         b.0.driver.claimer().handle_claim_response(&a, term, b.0.cluster.now(), answers, &carried).await;
-        assert!(b.group("g").expect("a group").write_state().has_inherited_guard(&key), "{term}");
+        assert!(b.group("g").expect("a group").parts().write_state.has_inherited_guard(&key), "{term}");
     }
 }
 

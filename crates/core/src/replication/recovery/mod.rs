@@ -372,7 +372,7 @@ impl Recoverer {
                 tracing::warn!(group = %group.name(), count, "moved recovered writes to the dead letters: {TOO_OLD_TO_FLUSH_REASON}");
             }
             for record in &page {
-                group.write_state().adopt_record(record);
+                group.parts().write_state.adopt_record(record);
             }
             let replicas = page.into_iter().filter(|record| record.holder != Holder::Owner);
             let adopt = async {

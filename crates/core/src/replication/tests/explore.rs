@@ -1,8 +1,9 @@
 //! Explores every state that three journals can reach for one key while they drop old flush marks (B5).
 //!
-//! The real [`AgeCheck`] and [`PendingEvidence`] decide which records are flushed and which become dead letters. Journals and
-//! messages are modelled, and a recovery is a single step. Only writes are bounded: one to the key, and one more before
-//! or after it ([`SecondWrite`]). One node fails at a time. These events can happen any number of times, in any order:
+//! The real [`AgeCheck`] and [`PendingEvidence`] decide which records are flushed and which become dead letters.
+//! Journals and messages are modelled, and a recovery is a single step. Only writes are bounded: one to the key, and
+//! one more before or after it ([`SecondWrite`]). One node fails at a time. These events can happen any number of
+//! times, in any order:
 //!
 //! - The owner flushes, hands off the slot, restarts, crashes, or is paused and replaced.
 //! - A member leaves, returns or fails to respond.

@@ -46,7 +46,7 @@ impl Claimer {
             if slots.contains(slot)
                 && let Ok(group) = self.groups.get_for_peer(&outcome.group)
             {
-                group.write_state().import_write_outcome(outcome);
+                group.parts().write_state.import_write_outcome(outcome);
             }
         }
     }
@@ -56,7 +56,7 @@ impl Claimer {
     pub(super) fn cancel_inherited_guards(&self, slots: &SlotSet, carried: &ReleasedState) {
         if !slots.is_empty() {
             for (group, key) in self.keys_in_slots(slots, &carried.guards) {
-                group.write_state().cancel_inherited_guard(key);
+                group.parts().write_state.cancel_inherited_guard(key);
             }
         }
     }

@@ -233,7 +233,7 @@ impl Claimer {
         // A late response to an earlier claim must not replace or cancel the guards that a later one has brought.
         let awaited = self.ownership.claims().awaiting_response(&answered, from, term);
         for (group, key) in self.keys_in_slots(&awaited, &carried.guards) {
-            group.write_state().inherit_guard(key);
+            group.parts().write_state.inherit_guard(key);
         }
 
         let transfer = self.ownership.transfer.lock();
@@ -290,7 +290,7 @@ impl Claimer {
             self.ownership.claims().mark_purged(&activated);
             let released = self.ownership.slots().held_since(&served_by_responder, term);
             for group in &self.groups.all() {
-                group.moves().expect_release(from, term, &released);
+                group.parts().moves.expect_release(from, term, &released);
             }
             self.ownership.claims().publish(&activated);
             tokio::spawn(self.clone().confirm_release(from.clone(), term, activated));

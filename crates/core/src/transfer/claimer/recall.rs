@@ -108,7 +108,7 @@ impl LeaseRecall {
         }
         if is_enabled(Rule::L3) {
             for group in &self.groups.all() {
-                group.hot_copies().drop_all();
+                group.parts().hot_copies.drop_all();
             }
         }
         Ok(())

@@ -29,11 +29,12 @@ impl ClaimDriver {
     /// Fetches all members' marks for newly opened groups. A member that stays unreachable is skipped, and reconciled
     /// when it returns.
     pub(crate) async fn fetch_initial_marks(self: Arc<Self>) {
-        let groups: Vec<Group> = self.groups.all().into_iter().filter(|group| !group.marks().is_synced()).collect();
+        let groups: Vec<Group> =
+            self.groups.all().into_iter().filter(|group| !group.parts().marks.is_synced()).collect();
         let members = self.cluster.view().peer_names();
         self.exchange_group_marks(&groups, members).await;
         for group in groups {
-            group.marks().finish_sync();
+            group.parts().marks.finish_sync();
         }
         self.ownership.signals.work.notify_one();
     }
@@ -50,7 +51,7 @@ impl ClaimDriver {
             if !self.cluster.view().lists(member) {
                 return;
             }
-            if group.marks().exchange_with(member).await {
+            if group.parts().marks.exchange_with(member).await {
                 return;
             }
             backoff.wait(&self.cluster).await;

@@ -23,7 +23,7 @@ use tokio::{
 use self::verdict::LinkReports;
 use super::NodeState;
 use crate::{
-    Excerpt, Group, Member, MemberState, Members, Membership, Peer,
+    Excerpt, Member, MemberState, Members, Membership, Peer,
     cluster::{CallFailure, CallResult, NodeRun, QUORUM_TTL, fan_out},
     message::{LinkReport, Testimony, call},
 };
@@ -163,7 +163,7 @@ impl Exclusions {
     fn observe(&self, listed: &Members, patience: Duration, now: Instant) {
         let NodeState { cluster, authority, groups, .. } = &self.node;
         // Strong groups count on the registry to end a removed member's proofs (C6, T1).
-        if groups.all().iter().any(Group::is_strong) {
+        if groups.all().iter().any(|group| group.cache().is_strong()) {
             if let Some(peers) = self.peers.lock().take() {
                 peers.values().for_each(|peer| peer.link.set_excluded(false));
                 self.changed.notify_one();

@@ -70,9 +70,9 @@ impl Releaser {
 
         let parts = || unique.iter().chain(&reloadable);
         for part in parts().filter(|part| part.end != OfferEnd::Taken) {
-            part.group.moves().report_untaken(to, *term, slots);
+            part.group.parts().moves.report_untaken(to, *term, slots);
         }
-        let is_at_risk = |part: &GroupHandoff<'_>| part.is_offered && !part.group.is_reproducible();
+        let is_at_risk = |part: &GroupHandoff<'_>| part.is_offered && !part.group.cache().is_reproducible();
         if started_at.elapsed() + PROBE_INTERVAL >= HANDOFF_TIME && parts().any(is_at_risk) {
             tracing::error!(
                 to = %Excerpt(to),
@@ -88,11 +88,11 @@ impl Releaser {
         for group in groups.into_iter().filter(|group| group.copies().is_none()) {
             let mut part = GroupHandoff::new(handoff, group);
             part.offer(len_left).await;
-            if part.group.moves().count_untaken(*term, slots) > 0 {
+            if part.group.parts().moves.count_untaken(*term, slots) > 0 {
                 self.deliver(&mut part).await;
             }
             if part.end != OfferEnd::Taken {
-                part.group.moves().report_untaken(to, *term, slots);
+                part.group.parts().moves.report_untaken(to, *term, slots);
             }
         }
     }
@@ -118,7 +118,7 @@ impl Releaser {
             }
             part.offer(&mut self.ownership.handoff_len_max()).await;
         }
-        part.end = part.group.moves().wait_until_taken(to, *term, slots).await;
+        part.end = part.group.parts().moves.wait_until_taken(to, *term, slots).await;
     }
 
     /// Gives the claimer time to open a group whose values would otherwise be lost.
@@ -146,7 +146,7 @@ impl<'a> GroupHandoff<'a> {
     }
 
     async fn offer(&mut self, len_left: &mut usize) {
-        self.group.moves().offer(self.handoff.term, &self.handoff.slots, len_left).await;
+        self.group.parts().moves.offer(self.handoff.term, &self.handoff.slots, len_left).await;
         self.is_offered = true;
     }
 }

@@ -61,7 +61,8 @@ impl Releaser {
             return (self.refuse_non_member(&view, &claim.slots), ReleasedState::default());
         }
         // A node that gets its slots back drops their old entries (H1).
-        let is_premature = self.groups.all().iter().any(|group| group.moves().needs_values_from(claimer, &claim.slots));
+        let is_premature =
+            self.groups.all().iter().any(|group| group.parts().moves.needs_values_from(claimer, &claim.slots));
         if is_premature || self.ownership.claims().reconciliation.is_starting() || !self.cluster.has_quorum() {
             // While starting, this node may still have to yield the slots to a peer that has not replied (W5). Without
             // a quorum, it may have to forfeit them (Q3).
@@ -135,16 +136,16 @@ impl Releaser {
             let mut outcomes = self.groups.export_kept_write_state(&answered, &mut state, &mut room);
             let groups = self.groups.all();
             for group in &groups {
-                group.hot_copies().export_leases(&answered, &mut state);
-                group.write_state().export_guards(&answered, &mut state, &mut room);
+                group.parts().hot_copies.export_leases(&answered, &mut state);
+                group.parts().write_state.export_guards(&answered, &mut state, &mut room);
             }
             self.locks.export_locks(released, &mut room, &mut locks);
             for slots in [released, redirected].into_iter().filter(|slots| !slots.is_empty()) {
                 for group in &groups {
-                    group.write_state().export_uncacheable_keys(slots, &mut state, &mut room);
+                    group.parts().write_state.export_uncacheable_keys(slots, &mut state, &mut room);
                 }
             }
-            outcomes.extend(groups.iter().flat_map(|group| group.write_state().recent_writes(released)));
+            outcomes.extend(groups.iter().flat_map(|group| group.parts().write_state.recent_writes(released)));
             // Uncacheable keys first. Then the newest results of any group, whose retries are the likeliest.
             outcomes.sort_by_key(|write| {
                 let is_result = !write.idempotency_key.is_empty();

@@ -88,12 +88,12 @@ impl OwnerGets {
         time: Duration,
     ) -> Option<Response> {
         let (place, hash) = self.place_of(group, key);
-        if place.load(Relaxed) == hash || !group.is_remote(key) || group.inspect(key).is_some() {
+        if place.load(Relaxed) == hash || !group.edits().is_remote(key) || group.cache().inspect(key).is_some() {
             return None;
         }
         let headers = to_list(request.headers.iter().filter(|(name, _)| SELECTORS.contains(name)))?;
         let steps = serde_json::to_vec(&OwnerRequest { is_head: request.method == Method::HEAD, max_age, headers });
-        let read = group.read_at_owner(Key::copy_from(key).ok()?, EDITOR, steps.ok()?.into());
+        let read = group.edits().read_at_owner(Key::copy_from(key).ok()?, EDITOR, steps.ok()?.into());
         let mut head = timeout(time / 2, read).await.ok()??;
         let body = head.split_off(head.iter().position(|byte| *byte == b'\n')? + 1);
         let OwnerResponse { status, headers, value_len } = serde_json::from_slice(&head).ok()?;
@@ -211,7 +211,7 @@ mod tests {
             let locks = Locks::new(ClusterLocks::new(node.clone(), || Ok(0)), crate::clock::SystemClock);
             NodeApi::new(node, locks, watch::channel(false).1, Security::default())
         });
-        apis.sort_by_key(|api| api.node().group("g").unwrap().is_remote(b"k"));
+        apis.sort_by_key(|api| api.node().group("g").unwrap().edits().is_remote(b"k"));
         let (other, group) = (&apis[1], apis[1].node().group("g").unwrap());
         let value = Value::new(b"0123456789".repeat(100_000)).with_content_type("text/html");
         let version = group.put("k", value, None, Condition::Always, TIME).await.unwrap().unwrap();

@@ -55,16 +55,17 @@ impl GetManyRequest {
         let mut room = None;
         loop {
             let reserve = |values_len| downloads.grow(&mut room, response_len(values_len)).is_ok();
-            let lack = match group.gather_answers(&keys, time_remaining(deadline), RESPONSE_FULL, reserve).await? {
-                Gathered::NoRoom { values_len } => NoRoom::for_response(response_len(values_len)),
-                Gathered::Answers(answers) => {
-                    let body = self.encode_response(answers);
-                    match downloads.fit(room.take(), body.len()) {
-                        Ok(room) => return Ok(Body::Encoded(Box::new(body.holding(room)))),
-                        Err(lack) => lack,
+            let lack =
+                match group.reads().gather_answers(&keys, time_remaining(deadline), RESPONSE_FULL, reserve).await? {
+                    Gathered::NoRoom { values_len } => NoRoom::for_response(response_len(values_len)),
+                    Gathered::Answers(answers) => {
+                        let body = self.encode_response(answers);
+                        match downloads.fit(room.take(), body.len()) {
+                            Ok(room) => return Ok(Body::Encoded(Box::new(body.holding(room)))),
+                            Err(lack) => lack,
+                        }
                     }
-                }
-            };
+                };
             // Requests that waited with a part of their room would block each other.
             drop(room);
             room = Some(downloads.wait(lack, deadline).await?);

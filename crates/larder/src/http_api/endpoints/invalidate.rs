@@ -39,7 +39,7 @@ pub(crate) async fn execute(
 ) -> Result<Vec<Vec<u8>>, Problem> {
     let InvalidateRequest { keys, keys_b64, tags, urls, prefixes, all } = parse(body)?;
     let names_pages = !urls.is_empty() || !prefixes.is_empty();
-    if names_pages && !group.holds_pages() {
+    if names_pages && !group.cache().holds_pages() {
         return Err(Problem::bad_request(format!(
             "URLs and prefixes select only the pages of a proxy or a CacheLayer, and this node keeps no pages in the \
              group {:?}: invalidate its entries by key, by tag or all at once.",
@@ -62,7 +62,7 @@ pub(crate) async fn execute(
         STANDARD.decode(key).map_err(|_| Problem::bad_request("One of keys_b64 is not Base64, padded (RFC 4648)."))
     });
     let keys = keys.into_iter().map(|key| Ok(key.into_bytes())).chain(decoded).collect::<Result<Vec<_>, Problem>>()?;
-    group.invalidate_selection(&keys, &tags, all, time_remaining()).await?;
+    group.invalidations().invalidate_selection(&keys, &tags, all, time_remaining()).await?;
     Ok(hosts)
 }
 

@@ -36,7 +36,7 @@ pub(crate) fn groups(groups: &[Group], proxy: Option<&ProxyStats>, redis: Option
 fn group(group: &Group, counts: &ClientCounts) -> Value {
     let (config, stats, store) = (group.config(), group.stats(), group.store_stats());
     let loads = |source| stats.loads.of(source).sum();
-    let copies = group.copy_stats();
+    let copies = group.copies().map(|copies| copies.stats());
     let ttl = if group.has_origin() { config.loaded_ttl() } else { config.ttl };
     json!({
         "name": **group.name(),

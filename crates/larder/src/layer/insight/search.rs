@@ -58,7 +58,7 @@ pub fn find_pages(
     };
     let started = tokio::time::Instant::now();
     let mut found = Vec::new();
-    for value in cache.group.owned_values() {
+    for value in cache.group.cache().owned_values() {
         if found.len() == FOUND_MAX || started.elapsed() > time_max {
             return (found, false);
         }
@@ -73,7 +73,7 @@ fn describe(cache: &CacheLayer, value: &Value, show: impl Fn(&[u8]) -> String) -
     let (label, parent) = read_label(value).unwrap_or_default();
     let mut page = match LayerEntry::decode(&value.to_bytes())? {
         LayerEntry::Index(index) => return Some(json!({ "parent": parent, "index": index.number() })),
-        LayerEntry::Response(page) if !cache.group.is_invalidated_since(value, page.requested_at) => page,
+        LayerEntry::Response(page) if !cache.group.cache().is_invalidated_since(value, page.requested_at) => page,
         _ => return None,
     };
     if !cache.site.all().any(|rule| cache.fit(rule, &page) == PageFit::Usable && cache.adopt(rule, &mut page)) {

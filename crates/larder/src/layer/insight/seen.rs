@@ -77,7 +77,7 @@ impl SeenEntries {
             return seen.fate;
         }
         let tagged = Value::from("").with_tag_list(TagList::from_tags(seen.tags.iter().copied())?);
-        if group.is_invalidated_since(&tagged, seen.since) {
+        if group.cache().is_invalidated_since(&tagged, seen.since) {
             return Some(MissReason::Purged);
         }
         if seen.expires_ms <= now_ms {

@@ -253,7 +253,7 @@ impl Drain<'_> {
     /// Waits until other nodes follow the change feeds that only this one has followed without a gap (T3).
     async fn hand_over_feeds(&self, budget: DrainBudget) {
         let (groups, until) = (self.node.groups(), (Instant::now() + budget.feeds).min(budget.flush_by));
-        if timeout_at(until, join_all(groups.iter().map(Group::hand_over_feed))).await.is_err() {
+        if timeout_at(until, join_all(groups.iter().map(|group| group.feed().hand_over()))).await.is_err() {
             tracing::warn!(
                 "no other node took over a change feed in time, so its group may be reloaded: raise the drain timeout"
             );
@@ -266,7 +266,7 @@ impl Drain<'_> {
         let until = (Instant::now() + budget.feeds.min(INVALIDATIONS_WAIT_MAX)).min(budget.flush_by);
         let delivered = async {
             for group in self.node.groups() {
-                group.finish_invalidations(until).await;
+                group.courier().wait_until_delivered(until).await;
             }
         };
         tokio::select! {
@@ -281,7 +281,7 @@ impl Drain<'_> {
         // Those of the last requests may need only a moment.
         let soon = Instant::now() + LAST_STEP_TIME_MIN;
         for group in self.node.groups() {
-            group.finish_invalidations(soon).await;
+            group.courier().wait_until_delivered(soon).await;
         }
         let until = until.max(Instant::now() + LAST_STEP_TIME_MIN);
         let mut left = stopping.hand_over_invalidations(until).await;

@@ -152,7 +152,7 @@ impl FollowedQuery<'_> {
     /// Waits until every node serves from its cache.
     async fn unless_refused(self, url: &str) -> Option<Self> {
         let select = &self.query.select;
-        let is_followed = async || self.groups.iter().all(|group| group.core().following().unwrap().is_followed);
+        let is_followed = async || self.groups.iter().all(|group| group.core().feed().following().unwrap().is_followed);
         let wait = || poll_until(TEST_TIMEOUT, select, is_followed);
         if timeout(EXPLAIN_AFTER, wait()).await.is_err() {
             if let Err(error) = self.query.origin(url).explain().await {

@@ -162,7 +162,7 @@ async fn saved_invalidations_are_repeated_although_the_saved_values_are_not_used
     let (fleet, ..) = Fleet::stopped_with_missed_invalidations().await;
     let b = fleet.start_without_group(1, &fleet.dirs[1]).await;
     let group = b.plain_group("plain").warm_restart(false).open().unwrap();
-    assert_eq!(group.core().pending_invalidations().len(), 2);
+    assert_eq!(group.core().courier().pending().len(), 2);
 }
 
 #[tokio::test]

@@ -69,7 +69,7 @@ impl Cache for CacheService {
                 values_len = len;
                 call.try_reserve_response(len)
             };
-            let gathered = group.gather_answers(&keys, call.time_left(), RESPONSE_FULL, reserve).await;
+            let gathered = group.reads().gather_answers(&keys, call.time_left(), RESPONSE_FULL, reserve).await;
             let lacking_len = match gathered.map_err(status::from_error)? {
                 Gathered::NoRoom { values_len } => reservation_len(values_len, keys.len() * ANSWER_METADATA_LEN),
                 Gathered::Answers(answers) => {
@@ -125,7 +125,11 @@ impl Cache for CacheService {
             return Err(invalid(&format!("{} tags in one request: the limit is {MARKS_AT_ONCE_MAX}", tags.len())));
         }
         let tags: Vec<&[u8]> = tags.iter().map(|name| trim_tag(name)).collect();
-        group.invalidate_selection(&keys, &tags, all, call.time_left()).await.map_err(status::from_error)?;
+        group
+            .invalidations()
+            .invalidate_selection(&keys, &tags, all, call.time_left())
+            .await
+            .map_err(status::from_error)?;
         Ok(Response::new(InvalidateResponse {}))
     }
 

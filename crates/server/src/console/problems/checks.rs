@@ -116,7 +116,7 @@ impl NodeChecks {
             if console.proxy().is_none_or(|proxy| *proxy.group != **group.name()) {
                 check.evictions(&group);
             }
-            match group.check_sharding() {
+            match group.cache().check_sharding() {
                 Ok(()) => check.copies(&group),
                 // The advice on missing copies, to stop no node, would keep the group down.
                 Err(error) => check.found(FindingKind::Sharding.of_group(&group), 1, Some(error.message().to_owned())),
@@ -271,7 +271,7 @@ impl NodeCheck<'_> {
 
     /// Lists the slots that lack a copy, with the reason if they can't get one, and those that were lately lost.
     fn copies(&mut self, group: &Group) {
-        let Some(stats) = group.copy_stats() else { return };
+        let Some(stats) = group.copies().map(|copies| copies.stats()) else { return };
         if stats.slots_without_copy > 0 {
             let view = group.node().view();
             let weighted = || view.members().iter().filter(|member| member.weight > 0);
@@ -302,7 +302,7 @@ impl NodeCheck<'_> {
 
     /// Lists and logs the evictions of a group whose settings show that it is more than a cache.
     fn evictions(&mut self, group: &Group) {
-        if !group.rejects_when_full() && group.copy_stats().is_none() {
+        if !group.cache().rejects_when_full() && group.copies().is_none() {
             return;
         }
         let topic = FindingKind::Evictions.of_group(group);
@@ -354,31 +354,31 @@ impl NodeCheck<'_> {
     }
 
     fn requests(&mut self, group: &Group) {
-        self.failures(FindingKind::Gets.of_group(group), &group.failed_requests().gets, None);
+        self.failures(FindingKind::Gets.of_group(group), &group.counters().failed_requests().gets, None);
         self.writes(group);
-        if let Some(failures) = group.origin_failures() {
+        if let Some(failures) = group.origin().failures() {
             let calls = [&group.stats().origin_load, &group.stats().origin_load_many, &group.stats().origin_write];
             let successes = calls.iter().map(|calls| calls.results.of(RequestResult::Ok).sum()).sum();
             self.failures(FindingKind::Origin.of_group(group), failures, Some(successes));
         }
-        if let Some(names) = group.blocking_cookies() {
+        if let Some(names) = group.origin().blocking_cookies() {
             self.found(FindingKind::Cookies.of_group(group), 1, Some(format!("the latest has set {names}")));
         }
-        if let Some(reason) = group.unknown_spellings() {
+        if let Some(reason) = group.origin().unknown_spellings() {
             self.found(FindingKind::Spellings.of_group(group), 1, Some(reason.to_owned()));
         }
     }
 
     fn feed(&mut self, group: &Group) {
-        if group.following().is_some_and(|following| !following.is_followed) {
-            self.found(FindingKind::NotFollowed.of_group(group), 1, group.feed_failure());
-        } else if let Some(error) = group.feed_failure() {
+        if group.feed().following().is_some_and(|following| !following.is_followed) {
+            self.found(FindingKind::NotFollowed.of_group(group), 1, group.feed().failure());
+        } else if let Some(error) = group.feed().failure() {
             self.found(FindingKind::ChangeFeed.of_group(group), 1, Some(error));
         }
-        if let Some(cause) = group.feed_blind_spot() {
+        if let Some(cause) = group.feed().blind_spot() {
             self.found(FindingKind::MissedChanges.of_group(group), 1, Some(cause));
         }
-        for hazard in group.query_hazards() {
+        for hazard in group.feed().hazards() {
             let (kind, cause) = match hazard {
                 QueryHazard::UpdatesRefused(cause) => (FindingKind::UpdatesRefused, cause),
                 QueryHazard::RowsHidden(cause) => (FindingKind::RowsHidden, cause),
@@ -388,7 +388,7 @@ impl NodeCheck<'_> {
     }
 
     fn invalidations(&mut self, group: &Group) {
-        let backlog = group.invalidation_backlog();
+        let backlog = group.courier().stats();
         if backlog.is_full || backlog.age > INVALIDATION_TIME_MAX + group.config().hot_lease {
             let detail = backlog.is_full.then(|| "the backlog is full, so new invalidations are refused".to_owned());
             self.found(FindingKind::Invalidations.of_group(group), backlog.pending, detail);
@@ -398,8 +398,8 @@ impl NodeCheck<'_> {
     /// Lists failed writes. Rejected ones are logged too, and stay listed for as long as the group is full.
     fn writes(&mut self, group: &Group) {
         let topic = FindingKind::Writes.of_group(group);
-        let failures = &group.failed_requests().writes;
-        if !group.rejects_when_full() {
+        let failures = &group.counters().failed_requests().writes;
+        if !group.cache().rejects_when_full() {
             return self.failures(topic, failures, None);
         }
         let mut run = self.last.runs.remove(&topic).unwrap_or_default();
@@ -452,7 +452,7 @@ impl NodeCheck<'_> {
 }
 
 fn is_full(group: &Group) -> bool {
-    let used = group.store_stats().main.bytes + group.copy_stats().map_or(0, |copies| copies.held_bytes);
+    let used = group.store_stats().main.bytes + group.copies().map_or(0, |copies| copies.stats().held_bytes);
     let capacity = group.config().capacity_bytes;
     capacity.saturating_sub(used) < capacity / FREE_PARTS
 }

@@ -47,9 +47,10 @@ impl CrashWatch {
     pub(super) fn update(&mut self, node: &Node, page_group: Option<&str>, empty_groups: &PeersEmptyGroups) {
         // A restore follows its view change, so the counters are read first. Otherwise its crash could be missing.
         let groups = node.groups().into_iter().filter(|group| !group.has_origin());
-        let groups = groups.filter(|group| page_group != Some(&**group.name()) || group.copy_stats().is_some());
-        let groups: BTreeMap<_, _> =
-            groups.map(|group| (group.name().clone(), group.copy_stats().map(|it| it.restored_values))).collect();
+        let groups = groups.filter(|group| page_group != Some(&**group.name()) || group.copies().is_some());
+        let groups: BTreeMap<_, _> = groups
+            .map(|group| (group.name().clone(), group.copies().map(|copies| copies.stats().restored_values)))
+            .collect();
         let view = node.view();
         let old = self.view.replace(view.clone()).unwrap_or_else(|| view.clone());
         let listed_run = |name: &str| view.members().position(name).map(|index| view.members()[index].incarnation);
@@ -148,7 +149,7 @@ fn was_empty(node: &Node, notices: &PeersEmptyGroups, member: &Member, group: &s
 
 /// Returns whether `member` has owned keys of a group in the `old` view.
 fn owned_keys(node: &Node, old: &View, member: &Member, group: &str) -> bool {
-    if node.group(group).is_ok_and(|group| group.is_unsharded()) {
+    if node.group(group).is_ok_and(|group| group.cache().is_unsharded()) {
         return old.owner(node.place(group, &[]).slot, &[]).is_some_and(|owner| owner.name == member.name);
     }
     member.weight > 0

@@ -370,7 +370,7 @@ async fn get_many_returns_values_misses_and_errors() {
 #[tokio::test(start_paused = true)]
 async fn each_list_of_an_invalidation_has_its_own_limit() {
     let daemon = TestNode::start().await;
-    daemon.node.core().group("plain").unwrap().mark_reproducible();
+    daemon.node.core().group("plain").unwrap().cache().mark_reproducible();
     for (count, status) in [(1_000, 204), (1_001, 400)] {
         let names = Vec::from_iter((0..count).map(|number| format!("example.com/{number}/")));
         let body = json!({ "tags": names, "urls": names, "prefixes": names }).to_string();

@@ -171,7 +171,7 @@ impl WriteSimCluster {
         if scenario.is_cached || scenario.is_leased {
             self.get(0).await.expect("loaded");
         }
-        for fills in self.groups.iter().filter_map(|group| group.paths().fills().ok()) {
+        for fills in self.groups.iter().filter_map(|group| group.fills().ok()) {
             fills.expect_misses(scenario.expects_misses);
         }
         self.make_hot(0);
@@ -376,7 +376,7 @@ impl WriteSimCluster {
 
     /// Returns the value that a node would serve from its local store.
     fn cached_value(&self, index: usize) -> Option<String> {
-        self.groups[index].paths().reads.lookup_local(self.key.as_bytes()).map(|answer| text(answer.value.as_ref()))
+        self.groups[index].reads().lookup_local(self.key.as_bytes()).map(|answer| text(answer.value.as_ref()))
     }
 
     /// Returns whether all nodes have the same view. The guarantees are weaker while views differ.
@@ -476,11 +476,11 @@ impl WriteSimCluster {
             let waits = tenths(self.groups[index].0.parts.cluster.startup_lease_expiry(LEASE));
             let (inherits, arrival) = (
                 self.groups[index].0.parts.write_state.has_inherited_guard(&self.key),
-                self.groups[index].moves().describe(&self.key, self.slot),
+                self.groups[index].parts().moves.describe(&self.key, self.slot),
             );
             let is_cacheable = inner.write_state.is_cacheable(&self.key);
             let phase: SlotPhase = self.groups[index].0.parts.gate.phase(self.slot, self.key.as_bytes());
-            let fills = self.groups[index].paths().fills().map(|fills| fills.state_key(&self.key)).unwrap_or_default();
+            let fills = self.groups[index].fills().map(|fills| fills.state_key(&self.key)).unwrap_or_default();
             let (ticket, batch) = (inner.issuer.state_key(&self.key), inner.cache.batched_gets().state_key(&self.key));
             let _written = write!(
                 state,

@@ -46,7 +46,7 @@ impl PeerService for SlowLink {
 
 impl Running {
     fn owned_and_held(&self) -> (u64, u64) {
-        (self.group.store_stats().main.items, self.group.copy_stats().unwrap().held_values)
+        (self.group.store_stats().main.items, self.group.copies().unwrap().stats().held_values)
     }
 }
 

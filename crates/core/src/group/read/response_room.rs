@@ -4,18 +4,18 @@
 //! theirs. So each value needs room as it arrives. Once there is none, the attempt ends, and the server waits
 //! for room for all values before it asks again.
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
 use tokio::sync::Notify;
 
-use super::Group;
+use super::ReadPath;
 use crate::{Answer, Error, ErrorKind, Value, group::limits::GET_MANY_VALUES_LEN_MAX};
 
 /// By how much an estimate may exceed the values that have arrived. The first may be the only large one, and a request
 /// that waits for too much room holds up the others.
 const ESTIMATE_GROWTH_MAX: usize = 8;
 
-/// The outcome of [`Group::gather_answers`].
+/// The outcome of [`ReadPath::gather_answers`].
 pub enum Gathered {
     /// The result for each key.
     Answers(Vec<Result<Answer, Error>>),
@@ -26,9 +26,9 @@ pub enum Gathered {
     },
 }
 
-#[doc(hidden)]
-impl Group {
-    /// Like [`Group::get_many`], and calls `reserve` with the total length of the values whenever it grows.
+impl ReadPath {
+    /// Like [`get_many`](crate::Group::get_many), and calls `reserve` with the total length of the values whenever it
+    /// grows.
     ///
     /// Values beyond [`GET_MANY_VALUES_LEN_MAX`] are replaced by an error with `full_message`.
     ///
@@ -36,7 +36,7 @@ impl Group {
     ///
     /// Fails if there are too many keys.
     pub async fn gather_answers<K: AsRef<[u8]>>(
-        &self,
+        self: &Arc<Self>,
         keys: &[K],
         timeout: Duration,
         full_message: &'static str,
@@ -58,7 +58,7 @@ impl Group {
         // Waiting for a slow key would keep the room that is taken from others, and leave the next attempt no time.
         let answers = tokio::select! {
             biased;
-            answers = self.0.paths.reads.get_many(keys, timeout, &mut keep) => Some(answers?),
+            answers = self.get_many(keys, timeout, &mut keep) => Some(answers?),
             () = lack.notified() => None,
         };
         Ok(match answers {
