@@ -7,15 +7,15 @@
 #![allow(unsafe_code, dead_code, reason = "includes unsafe modules and uses only part of them")]
 #![expect(clippy::arc_with_non_send_sync, reason = "loom runs all threads on one OS thread")]
 
-#[path = "../../src/store/hash.rs"]
+#[path = "../src/store/hash.rs"]
 mod hash;
-#[path = "../../src/store/index.rs"]
+#[path = "../src/store/index.rs"]
 mod index;
-#[path = "../../src/store/prefetch.rs"]
+#[path = "../src/store/prefetch.rs"]
 mod prefetch;
-#[path = "../../src/store/readers.rs"]
+#[path = "../src/store/readers.rs"]
 mod readers;
-#[path = "../../src/store/table.rs"]
+#[path = "../src/store/table.rs"]
 mod table;
 
 use std::{ptr::NonNull, sync::Arc};

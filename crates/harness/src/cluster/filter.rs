@@ -56,7 +56,12 @@ impl FilterState {
 impl MessageFilter {
     pub(super) fn new(service: Arc<dyn PeerService>) -> Arc<Self> {
         let state = Mutex::default();
-        Arc::new(Self { service, state, holds_responses: watch::Sender::new(false), holds_pages: watch::Sender::new(false) })
+        Arc::new(Self {
+            service,
+            state,
+            holds_responses: watch::Sender::new(false),
+            holds_pages: watch::Sender::new(false),
+        })
     }
 
     pub(super) fn withhold(&self, sender: Option<Arc<str>>, is_selected: CallSelector) {

@@ -150,7 +150,8 @@ impl Directory {
         let complete = |member: &Member| {
             let Some(known) = known.get(number_of(&member.address)) else { return member.clone() };
             let names_runs = self.discovery != Discovery::Static;
-            let incarnation = if member.incarnation == 0 && names_runs { known.incarnation } else { member.incarnation };
+            let incarnation =
+                if member.incarnation == 0 && names_runs { known.incarnation } else { member.incarnation };
             Member { incarnation, zone: known.zone.clone(), ..member.clone() }
         };
         let members = list_of(view.iter().map(complete));

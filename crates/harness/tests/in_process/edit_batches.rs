@@ -40,7 +40,7 @@ impl LocalEdit for Replace<'_> {
 }
 
 pub(crate) async fn replace_here(group: &Group, edits: &mut [Replace<'_>]) -> Vec<PlainOutcome<()>> {
-    group.edit_here(edits, EditOrder::Any, TIMEOUT).await.into_iter().map(to_plain).collect()
+    group.edits().edit_here(edits, EditOrder::Any, TIMEOUT).await.into_iter().map(to_plain).collect()
 }
 
 /// Sends keys with their steps to the first key's owner, which is another node.
@@ -51,9 +51,9 @@ pub(crate) async fn edit_at_owner(
     order: EditOrder,
     timeout: Duration,
 ) -> Vec<PlainOutcome<Bytes>> {
-    let Some(BatchOwner::Peer(owner)) = group.batch_owner(edits[0].0.as_bytes()) else { panic!("the key is local") };
+    let Some(BatchOwner::Peer(owner)) = group.edits().batch_owner(edits[0].0.as_bytes()) else { panic!("the key is local") };
     let edits = edits.iter().map(|(key, steps)| (key.as_bytes(), |buffer: &mut Vec<u8>| buffer.extend(*steps)));
-    group.edit_at_peer((&owner, editor), edits, order, timeout).await.into_iter().map(to_plain).collect()
+    group.edits().edit_at_peer((&owner, editor), edits, order, timeout).await.into_iter().map(to_plain).collect()
 }
 
 fn to_plain<R>(outcome: EditOutcome<R>) -> PlainOutcome<R> {

@@ -33,7 +33,7 @@ async fn only_the_owner_reports_a_load_an_invalidation_and_an_expiry() {
     cluster.groups[other].invalidate("k", TIMEOUT).await.unwrap();
     cluster.get(other, "k").await.unwrap();
     sleep(ttl).await;
-    cluster.groups.iter().for_each(|group| _ = group.sweep(usize::MAX));
+    cluster.groups.iter().for_each(|group| _ = group.parts().sweep(usize::MAX));
     let expected = [Event::Loaded, Event::Invalidated, Event::Loaded, Event::Expired].map(|event| event(key("k")));
     assert_eq!(pending_events(&mut at_owner), expected);
     assert_eq!(pending_events(&mut at_other), []);

@@ -90,7 +90,7 @@ async fn only_an_explicit_negative_ttl_limits_the_origins_lifetime() {
         let config = GroupConfig { negative_ttl, ..with_ttl(SECOND) };
         let (cluster, _) = node_before(Ok(Loaded::nothing().with_ttl(HOUR)), &config);
         let group = &cluster.groups[0];
-        group.update_config(|it| it.is_negative_ttl_set = is_marked).unwrap();
+        group.parts().update_config(|it| it.is_negative_ttl_set = is_marked).unwrap();
         // Replacing the public settings keeps the others.
         group.set_config(config).unwrap();
         assert_eq!(cluster.get(0, "k").await.unwrap().ttl_left, Some(expected));
@@ -118,7 +118,7 @@ async fn expired_value_keeps_its_version_only_while_it_is_unchanged() {
     let cluster = Cluster::of(1).write_through().table(&table).config(&with_ttl(SECOND)).start().await;
     let expire = async || {
         sleep(HOUR).await;
-        cluster.groups[0].sweep(usize::MAX);
+        cluster.groups[0].parts().sweep(usize::MAX);
     };
     let version = async || cluster.get(0, "k").await.unwrap().version.unwrap();
     let put_if =

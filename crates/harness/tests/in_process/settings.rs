@@ -42,16 +42,16 @@ async fn origin_concurrency_can_be_changed_at_runtime() {
     cluster.origin.close_gate();
     let gets: Vec<_> = keys.iter().map(|key| cluster.spawn_get(0, key)).collect();
     run_ready_tasks().await;
-    assert_eq!(cluster.groups[0].origin_in_flight(), 2);
+    assert_eq!(cluster.groups[0].origin().in_flight(), 2);
     // Five for each of the two nodes.
     let budget = GroupConfig { origin_concurrency: 9, origin_budget: 10, ..config() };
     cluster.groups[0].set_config(budget).unwrap();
     run_ready_tasks().await;
-    assert_eq!(cluster.groups[0].origin_in_flight(), 5);
+    assert_eq!(cluster.groups[0].origin().in_flight(), 5);
     cluster.groups[0].set_config(GroupConfig { origin_concurrency: 1, ..config() }).unwrap();
     cluster.origin.let_through(5);
     run_ready_tasks().await;
-    assert_eq!(cluster.groups[0].origin_in_flight(), 1);
+    assert_eq!(cluster.groups[0].origin().in_flight(), 1);
     cluster.origin.let_through(keys.len());
     for get in gets {
         get.await.unwrap().unwrap();

@@ -39,7 +39,7 @@ async fn a_silent_owner_does_not_delay_the_writes_of_other_keys() {
     let cluster = Cluster::new().await;
     cluster.network.add("n2", Arc::new(ControlCallHandler(|_| pending())));
     let group = cluster.servers[0].0.node.group("db0").unwrap();
-    let is_at_n1 = |key: &String| matches!(group.batch_owner(key.as_bytes()), Some(BatchOwner::Peer(it)) if &*it.member().name == "n1");
+    let is_at_n1 = |key: &String| matches!(group.edits().batch_owner(key.as_bytes()), Some(BatchOwner::Peer(it)) if &*it.member().name == "n1");
     let large = (0..).map(|number| format!("large{number}")).find(is_at_n1).unwrap();
     let mut writer = cluster.connect(0);
     writer.send(&format!("MSET {} {large} {}\n", numbered("a# 1", 40, " "), "x".repeat(9_000))).await;

@@ -20,7 +20,7 @@ async fn a_write_to_a_large_collection_sends_only_its_change_and_survives_a_cras
     let value = async || cluster.db0(other).get("h", Duration::from_secs(10)).await.unwrap().value.unwrap();
     let before = value().await;
     assert!(before.starts_with(b"\0\0\0\x06first0\0\0\0\x05value\0\0\0\x06first1"));
-    let held: u64 = (0..3).map(|node| cluster.db0(node).copy_stats().unwrap().held_bytes).sum();
+    let held: u64 = (0..3).map(|node| cluster.db0(node).copies().unwrap().stats().held_bytes).sum();
     for counted in [cluster.db0(owner).store_stats().main.bytes, held] {
         assert!((before.len()..before.len() * 3 / 2).contains(&(counted as usize)), "{counted}");
     }

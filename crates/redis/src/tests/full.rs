@@ -23,7 +23,7 @@ async fn a_full_group_rejects_only_what_needs_room_and_loses_nothing_to_a_crash(
 
     cluster.crash(2);
     tokio::time::sleep(Duration::from_secs(15)).await;
-    assert!((0..2).all(|node| cluster.db0(node).copy_stats().unwrap().slots_without_copy == 0));
+    assert!((0..2).all(|node| cluster.db0(node).copies().unwrap().stats().slots_without_copy == 0));
     assert_eq!(client.ask(&format!("EXISTS {}", stored.join(" "))).await, stored.len().to_string());
     for growing in ["APPEND k1 x", "SADD new x", "MSETNX {t}a 1 {t}b 1"] {
         client.assert_fails(growing, "OOM").await;
@@ -34,7 +34,7 @@ async fn a_full_group_rejects_only_what_needs_room_and_loses_nothing_to_a_crash(
     );
 
     tokio::time::sleep(Duration::from_secs(600)).await;
-    (0..2).for_each(|node| _ = cluster.db0(node).sweep(usize::MAX));
+    (0..2).for_each(|node| _ = cluster.db0(node).parts().sweep(usize::MAX));
     tokio::time::sleep(Duration::from_secs(1)).await;
     assert_eq!(client.ask("SADD new x").await, "1");
 }

@@ -9,7 +9,7 @@ async fn every_read_and_write_counts_once_whichever_way_it_runs() {
     for cluster in [Cluster::new().await, Cluster::unsharded().await] {
         let counts = || {
             let sum = |count: fn(&Group) -> u64| (0..3).map(|node| count(&cluster.db0(node))).sum::<u64>();
-            [sum(|it| it.stats().gets()), sum(Group::cluster_hits), sum(Group::client_writes)]
+            [sum(|it| it.stats().gets()), sum(Group::cluster_hits), sum(|it| it.counters().client_writes())]
         };
         for (commands, gets_hits_writes) in [
             ("SET a 1", [0, 0, 1]),
@@ -34,7 +34,7 @@ async fn every_read_and_write_counts_once_whichever_way_it_runs() {
 #[tokio::test(start_paused = true)]
 async fn the_slow_log_names_the_command_its_key_and_its_client_but_no_value() {
     let cluster = Cluster::with(Duration::from_millis(20), 1 << 30).await;
-    let key = (0..).map(|number| format!("k{number}")).find(|key| cluster.db0(0).is_remote(key.as_bytes())).unwrap();
+    let key = (0..).map(|number| format!("k{number}")).find(|key| cluster.db0(0).edits().is_remote(key.as_bytes())).unwrap();
     let mut client = cluster.connect(0);
     client.ask("CLIENT SETNAME shop").await;
     client.ask(&format!("AUTH secret; SET {key} secret")).await;

@@ -58,7 +58,7 @@ async fn set_is_refused_if_the_origin_would_keep_the_key_past_its_expiry() {
 async fn cluster_with(redis_del: RedisDel) -> Cluster {
     let cluster = Cluster::new().await;
     for server in &cluster.servers {
-        server.0.node.group("users").unwrap().update_config(|config| config.redis_del = Some(redis_del)).unwrap();
+        server.0.node.group("users").unwrap().parts().update_config(|config| config.redis_del = Some(redis_del)).unwrap();
     }
     cluster
 }

@@ -203,7 +203,7 @@ impl Call {
         };
         let edit = async |_| {
             let key = Key::new(self.client.key.clone())?;
-            let mut sum = self.group.edit(&key, editor, editors::steps(by, &key), self.timeout).await?;
+            let mut sum = self.group.edits().edit(&key, editor, editors::steps(by, &key), self.timeout).await?;
             Ok(Outcome::Sum(sum.get_u64()))
         };
         self.record_write(OpKind::Increment(by), edit).await
@@ -212,12 +212,12 @@ impl Call {
     async fn increment_number(&self, by: u64, is_batched: bool) -> Outcome {
         let increment = async |_| {
             let (key, deadline) = (Key::new(self.client.key.clone())?, Instant::now() + self.timeout);
-            let batched = match self.group.batch_owner(key.as_bytes()).filter(|_| is_batched) {
+            let batched = match self.group.edits().batch_owner(key.as_bytes()).filter(|_| is_batched) {
                 // This is how the Redis port sends the writes of a pipeline.
                 Some(BatchOwner::Peer(owner)) => {
                     let edits = iter::once((key.as_bytes(), |steps: &mut Vec<u8>| steps.extend(by.to_be_bytes())));
                     let target = (&owner, "larder.increment");
-                    self.group.edit_at_peer(target, edits, EditOrder::Any, self.timeout).await.remove(0)
+                    self.group.edits().edit_at_peer(target, edits, EditOrder::Any, self.timeout).await.remove(0)
                 }
                 // A batch on this node is what `increment` makes.
                 Some(BatchOwner::ThisNode) | None => EditOutcome::Skipped,

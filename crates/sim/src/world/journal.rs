@@ -196,7 +196,7 @@ impl Ledger for DiskLedger {
     }
 
     fn settle(&self, _: Arc<str>, settlements: Vec<Settlement>) -> BoxFuture<'_, Result<(), Error>> {
-        Box::pin(self.group.flushed(settlements))
+        Box::pin(self.group.flushes().settle(settlements))
     }
 
     fn older_version(&self, id: &RecordId) -> Option<Version> {
@@ -208,6 +208,6 @@ impl Ledger for DiskLedger {
 /// As with the real journal, a flush waits until the node is sure that it still owns its keys (A1, Q1).
 impl FlushLimit for DiskLedger {
     fn turn(&self) -> BoxFuture<'_, Box<dyn Any + Send>> {
-        self.group.origin_turn()
+        self.group.flushes().origin_turn()
     }
 }

@@ -194,7 +194,7 @@ impl World {
     /// Returns a running node that has a peer, and whose metric shows slots without a copy.
     pub(crate) fn node_lacking_copies(&self) -> Option<usize> {
         let running = self.running();
-        let stats = |node| self.copied_group(node)?.copy_stats();
+        let stats = |node| self.copied_group(node)?.copies().map(|copies| copies.stats());
         let lacks_copies = |node: &usize| stats(*node).is_some_and(|stats| stats.slots_without_copy > 0);
         running.iter().copied().find(lacks_copies).filter(|_| running.len() > 1)
     }
@@ -239,13 +239,13 @@ impl World {
     }
 
     fn note_copies(&self, node: usize) {
-        if let Some(slots) = self.copied_group(node).as_ref().and_then(Group::copy_slots) {
+        if let Some(slots) = self.copied_group(node).and_then(|group| Some(group.copies()?.slots())) {
             self.record(Event::Copies { node, lacking: slots.lacking, held: slots.held });
         }
     }
 
     fn note_reported_losses(&self, node: usize) {
-        let lost = self.copied_group(node).as_ref().and_then(Group::take_lost_slots);
+        let lost = self.copied_group(node).and_then(|group| Some(group.copies()?.take_lost_slots()));
         if let Some(slots) = lost.filter(|slots| !slots.is_empty()) {
             self.record(Event::ReportedLoss { node, slots });
         }

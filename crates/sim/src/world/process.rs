@@ -12,7 +12,10 @@ use larder_core::{
     Clock, Error, ErrorKind, Group, GroupConfig, Member, Membership, Moment, Node, group::Consistency,
     internal::OriginWrites, testing::clock::TokioClock,
 };
-use larder_peer::{grpc::{PeerEndpoint, simulation::SimulatedDialer}, security::Security};
+use larder_peer::{
+    grpc::{PeerEndpoint, simulation::SimulatedDialer},
+    security::Security,
+};
 use parking_lot::Mutex;
 use tokio::{
     runtime::Handle,

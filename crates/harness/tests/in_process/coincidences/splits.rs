@@ -103,7 +103,7 @@ async fn replaced_owner_flushes_if_its_successor_does_not_reply() {
             cluster.connect(&[owner, third]);
             fixture.cluster.set_views(&[third], &roles);
         }
-        if timeout(FAILOVER_WAIT, fixture.cluster.groups[owner].origin_turn()).await.is_ok() {
+        if timeout(FAILOVER_WAIT, fixture.cluster.groups[owner].flushes().origin_turn()).await.is_ok() {
             // The flush reaches the origin even if no peer stores its mark.
             let flushed = fixture.disks[owner].flush().await;
             assert_eq!(flushed.is_ok(), reaches_third);

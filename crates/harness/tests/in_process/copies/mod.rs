@@ -57,7 +57,7 @@ fn keys() -> impl Iterator<Item = String> {
 
 impl Cluster {
     fn copies(&self, index: usize) -> CopyStats {
-        self.groups[index].copy_stats().unwrap()
+        self.groups[index].copies().unwrap().stats()
     }
 
     async fn wait_for_copies(&self, indexes: impl IntoIterator<Item = usize> + Clone) {
@@ -323,11 +323,11 @@ async fn repeated_invalidation_does_not_yield_to_a_value_that_the_backup_lacks()
     cluster.groups[0].invalidate(&key, Duration::from_secs(1)).await.unwrap_err();
     assert_eq!(cluster.put(0, &key, "new").await.unwrap_err().kind(), ErrorKind::Indeterminate);
     sleep(FAILOVER_TIME).await;
-    assert_eq!(cluster.groups[0].invalidation_backlog().pending, 1, "the backup still has the old value");
+    assert_eq!(cluster.groups[0].courier().stats().pending, 1, "the backup still has the old value");
 
     cluster.release(1);
     sleep(FAILOVER_TIME).await;
-    assert_eq!(cluster.groups[0].invalidation_backlog().pending, 0);
+    assert_eq!(cluster.groups[0].courier().stats().pending, 0);
     assert_eq!(cluster.read(0, &key).await.as_deref(), Some("new"));
 }
 
@@ -522,7 +522,7 @@ async fn full_group_keeps_the_copies_of_the_values_that_are_read_within_its_capa
         assert!(own.main.evictions.capacity > 0 && held > CAPACITY / 3, "{own:?}, {held}");
         assert!(own.bytes() + held <= CAPACITY + CAPACITY / 64, "{own:?}, {held}");
     }
-    let [owned, held] = [|it: &Group| it.store_stats().main.items, |it: &Group| it.copy_stats().unwrap().held_values]
+    let [owned, held] = [|it: &Group| it.store_stats().main.items, |it: &Group| it.copies().unwrap().stats().held_values]
         .map(|count| cluster.groups.iter().map(count).sum::<u64>());
     assert_eq!(owned, held);
 }

@@ -1,4 +1,4 @@
-//! In a static list a slot always has the same owner, so fewer witnesses prove that a copy is current (K3).
+//! In a static list a slot always has the same owner, so fewer covering nodes prove that a copy is current (K3).
 
 use std::future::ready;
 

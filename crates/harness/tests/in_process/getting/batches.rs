@@ -100,7 +100,7 @@ async fn gathered_values_ask_for_room_as_they_arrive_and_wait_for_no_slow_key_wi
         reservations.push(len);
         len <= LEN
     };
-    let gathered = cluster.groups[0].gather_answers(&keys, TIMEOUT, "full", reserve).await;
+    let gathered = cluster.groups[0].reads().gather_answers(&keys, TIMEOUT, "full", reserve).await;
     assert_eq!(reservations, [LEN, 2 * LEN]);
     assert!(start.elapsed() < TIMEOUT / 2, "{:?}", start.elapsed());
     assert!(matches!(gathered, Ok(Gathered::NoRoom { values_len }) if values_len == 3 * LEN));
@@ -113,7 +113,7 @@ async fn gathered_values_beyond_the_limit_of_a_response_become_errors() {
     cluster.put(0, "large", &"x".repeat(large)).await.unwrap();
     cluster.put(0, "small", "x").await.unwrap();
     let keys = [&["large"; 9][..], &["small"]].concat();
-    let Ok(Gathered::Answers(answers)) = cluster.groups[0].gather_answers(&keys, TIMEOUT, "full", |_| true).await
+    let Ok(Gathered::Answers(answers)) = cluster.groups[0].reads().gather_answers(&keys, TIMEOUT, "full", |_| true).await
     else {
         panic!("there is room");
     };

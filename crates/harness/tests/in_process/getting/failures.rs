@@ -222,7 +222,7 @@ async fn loads_beyond_origin_concurrency_are_queued() {
     cluster.origin.close_gate();
     let gets: Vec<_> = (0..5).map(|n| cluster.spawn_get(0, &format!("k{n}"))).collect();
     run_ready_tasks().await;
-    assert_eq!((cluster.origin.requests(), cluster.groups[0].origin_in_flight()), (2, 2));
+    assert_eq!((cluster.origin.requests(), cluster.groups[0].origin().in_flight()), (2, 2));
     cluster.origin.let_through(5);
     for get in gets {
         get.await.unwrap().unwrap();

@@ -421,5 +421,5 @@ async fn abandoned_load_holds_its_permit_until_the_origin_responds() {
     }
     assert_eq!(origin.in_flight_max.load(Relaxed), 2);
     sleep(ORIGIN_LATENCY).await;
-    assert_eq!((cluster.groups[0].origin_in_flight(), origin.in_flight.load(Relaxed)), (0, 0));
+    assert_eq!((cluster.groups[0].origin().in_flight(), origin.in_flight.load(Relaxed)), (0, 0));
 }

@@ -30,7 +30,7 @@ async fn minority_refuses_although_its_view_is_whole_and_keeps_what_nobody_took(
             assert!(error.kind() == ErrorKind::NoAuthority && error.message().contains("min_members = 2"), "{error}");
         }
     }
-    let mut flush = cluster.groups[0].origin_turn();
+    let mut flush = cluster.groups[0].flushes().origin_turn();
     assert!(timeout(60 * SECOND, &mut flush).await.is_err());
 
     heal(&cluster).await;

@@ -60,7 +60,7 @@ async fn copies_and_missing_stale_or_invalidated_keys_do_not_count() {
         cluster.get(index % 3, "hot").await.unwrap();
     }
     let group = &cluster.groups[cluster.stand_in("hot")];
-    assert!(group.inspect(b"hot").is_some());
+    assert!(group.cache().inspect(b"hot").is_some());
     assert_eq!(page(group, 0, "", 10).await, (vec!["hot".into()], 0));
     group.invalidate_all(TIMEOUT).await.unwrap();
     assert_eq!(group.count_keys(TIMEOUT).await.unwrap(), 0);

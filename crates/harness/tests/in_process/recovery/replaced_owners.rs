@@ -12,7 +12,7 @@ async fn paused_owner_does_not_flush_over_its_successors_writes() {
             fixture.cluster.set_views(&[owner], &[stand_in, third]);
         }
         // The flusher's timer is the first to fire.
-        drop(fixture.cluster.groups[owner].origin_turn().await);
+        drop(fixture.cluster.groups[owner].flushes().origin_turn().await);
         fixture.flush_all(&[owner]).await;
         assert_eq!(fixture.table.row("k"), some("new"), "owner saw its removal: {saw_removal}");
     }
@@ -49,7 +49,7 @@ async fn paused_owner_does_not_flush_over_its_dead_successors_writes() {
     fixture.kill(stand_in);
     // Delay the flush mark of the newer write.
     fixture.cluster.withhold(third, is_records);
-    drop(fixture.cluster.groups[owner].origin_turn().await);
+    drop(fixture.cluster.groups[owner].flushes().origin_turn().await);
     fixture.flush_all(&[owner]).await;
     assert_eq!(fixture.table.row("k"), some("new"));
 }

@@ -98,7 +98,7 @@ impl FeedCluster {
     }
 
     fn listener(&self) -> usize {
-        self.cluster.groups.iter().position(|group| group.is_feed_connected() == Some(true)).unwrap()
+        self.cluster.groups.iter().position(|group| group.feed().is_connected() == Some(true)).unwrap()
     }
 
     async fn get_on_all_nodes(&self, key: &str) -> Vec<String> {
@@ -148,10 +148,10 @@ async fn entries_outlive_both_listeners_only_if_they_hand_the_feed_over() {
         let fixture = FeedCluster::start().await;
         fixture.feed.table.set("k", "1");
         fixture.get_on_all_nodes("k").await;
-        let is_listener = |index: &usize| fixture.cluster.groups[*index].is_feed_connected() == Some(true);
+        let is_listener = |index: &usize| fixture.cluster.groups[*index].feed().is_connected() == Some(true);
         for index in Vec::from_iter((0..3).filter(is_listener)) {
             if hands_over {
-                fixture.cluster.groups[index].hand_over_feed().await;
+                fixture.cluster.groups[index].feed().hand_over().await;
             }
             fixture.followers[index].abort();
             sleep(Duration::from_secs(1)).await;
@@ -172,7 +172,7 @@ async fn node_that_is_cut_off_from_the_listeners_drops_only_its_own_entries_unle
             feed.table.set(key, "1");
             cluster.get(0, key).await.unwrap();
         }
-        let lone = cluster.groups.iter().position(|group| group.is_feed_connected() == Some(false)).unwrap();
+        let lone = cluster.groups.iter().position(|group| group.feed().is_connected() == Some(false)).unwrap();
         let others = Vec::from_iter((0..4).filter(|index| *index != lone));
         for index in &others {
             cluster.hold(*index);
@@ -249,13 +249,13 @@ async fn listener_does_not_vouch_for_an_invalidation_that_never_reached_the_owne
 #[tokio::test(start_paused = true)]
 async fn nodes_report_whether_they_are_subscribed() {
     let FeedCluster { cluster, feed, .. } = &FeedCluster::start().await;
-    let count = |state| cluster.groups.iter().filter(|group| group.is_feed_connected() == state).count();
+    let count = |state| cluster.groups.iter().filter(|group| group.feed().is_connected() == state).count();
     sleep(SETTLE_TIME).await;
     assert_eq!([Some(true), Some(false), None].map(count), [2, 1, 1]);
-    let listeners = Vec::from_iter(cluster.groups.iter().filter(|group| group.is_feed_connected() == Some(true)));
+    let listeners = Vec::from_iter(cluster.groups.iter().filter(|group| group.feed().is_connected() == Some(true)));
     feed.changes.send(None).unwrap();
     crate::run_ready_tasks().await;
-    assert!(listeners.iter().all(|group| group.is_feed_connected() == Some(false)));
+    assert!(listeners.iter().all(|group| group.feed().is_connected() == Some(false)));
 }
 
 #[tokio::test(start_paused = true)]

@@ -56,7 +56,7 @@ async fn increment(cluster: &Cluster, index: usize, key: &str) -> Result<i64, Er
 }
 
 async fn append(cluster: &Cluster, index: usize, key: &str, steps: &str) -> Result<Bytes, Error> {
-    cluster.groups[index].edit(&to_key(key), "append", steps.to_owned().into(), TIMEOUT).await
+    cluster.groups[index].edits().edit(&to_key(key), "append", steps.to_owned().into(), TIMEOUT).await
 }
 
 /// Sends `edits` from node 1 to the first key's owner.
@@ -359,7 +359,7 @@ async fn other_tasks_overtake_a_backlog_of_slow_edits() {
     let config = GroupConfig { hot_lease: Duration::ZERO, ..GroupConfig::default() };
     let (cluster, spin) = (Cluster::start(1, &config, FakeOrigin::new(1), None), Arc::new(Spin::default()));
     cluster.nodes[0].add_editor(spin.clone());
-    let edit = async |key: String| cluster.groups[0].edit(&to_key(&key), "spin", Bytes::new(), MINUTE).await.unwrap();
+    let edit = async |key: String| cluster.groups[0].edits().edit(&to_key(&key), "spin", Bytes::new(), MINUTE).await.unwrap();
     let other_task = async { tokio::spawn(async move { spin.0.load(Relaxed) }).await.unwrap() };
     let edits = tokio::task::unconstrained(join_all(names(100).into_iter().map(edit)));
     let (_, runs_before) = tokio::join!(edits, other_task);
@@ -383,7 +383,7 @@ async fn edit_that_outlasts_its_deadline_has_no_effect() {
     let config = GroupConfig { hot_lease: Duration::ZERO, ..GroupConfig::default() };
     let cluster = Cluster::start(1, &config, FakeOrigin::new(1), None);
     cluster.nodes[0].add_editor(Arc::new(Append));
-    let error = cluster.groups[0].edit(&to_key("k"), "append", "a".into(), Duration::ZERO).await.unwrap_err();
+    let error = cluster.groups[0].edits().edit(&to_key("k"), "append", "a".into(), Duration::ZERO).await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::TimedOut);
     assert_eq!(append(&cluster, 0, "k", "b").await.unwrap(), "b");
 }

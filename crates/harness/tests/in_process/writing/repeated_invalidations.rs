@@ -44,7 +44,7 @@ pub(super) async fn three_nodes(has_origin: bool) -> (Cluster, String) {
 }
 
 pub(super) async fn wait_for_delivery(cluster: &Cluster) {
-    wait_until(2 * TIMEOUT, || cluster.groups[0].invalidation_backlog().pending == 0).await;
+    wait_until(2 * TIMEOUT, || cluster.groups[0].courier().stats().pending == 0).await;
 }
 
 /// Invalidates through node 0 while node 1 pauses for two seconds.
@@ -60,7 +60,7 @@ async fn invalidation_outlasts_a_pause_within_its_deadline() {
         let (cluster, key) = three_nodes(true).await;
         invalidate_during_pause(&cluster, by, &key).await;
         cluster.assert_read(0..3, &key, &format!("{key}=1")).await;
-        assert_eq!(cluster.groups[0].failed_requests().writes.sum(), 0);
+        assert_eq!(cluster.groups[0].counters().failed_requests().writes.sum(), 0);
     }
 }
 
@@ -77,7 +77,7 @@ async fn invalidation_arrives_after_its_deadline_or_its_cancellation() {
             assert!(error.kind() == ErrorKind::Indeterminate && error.is_retryable(), "{error:?}");
         }
         sleep(20 * SECOND).await;
-        assert_eq!(cluster.groups[0].invalidation_backlog().pending, 1);
+        assert_eq!(cluster.groups[0].courier().stats().pending, 1);
         cluster.release(1);
         wait_for_delivery(&cluster).await;
         cluster.assert_read(0..3, &key, &format!("{key}=1")).await;
@@ -220,7 +220,7 @@ async fn dead_owner_holds_up_no_other_keys() {
     cluster.reconnect(1);
     sleep(3 * SECOND).await;
     cluster.assert_read(1..2, &key, &format!("{key}=1")).await;
-    assert!((500..1_000).contains(&cluster.groups[0].invalidation_backlog().pending), "a key is queued once");
+    assert!((500..1_000).contains(&cluster.groups[0].courier().stats().pending), "a key is queued once");
 }
 
 /// Pauses node 1, and cancels invalidations of unused tags until node 0 has too many.
@@ -236,7 +236,7 @@ fn overfill_backlog(cluster: &Cluster) {
 async fn full_backlog_drops_a_group_with_an_origin() {
     let (cluster, key) = three_nodes(true).await;
     overfill_backlog(&cluster);
-    assert_eq!(cluster.groups[0].invalidation_backlog().pending, 1);
+    assert_eq!(cluster.groups[0].courier().stats().pending, 1);
     cluster.release(1);
     wait_for_delivery(&cluster).await;
     cluster.assert_read(0..3, &key, &format!("{key}=1")).await;
@@ -246,7 +246,7 @@ async fn full_backlog_drops_a_group_with_an_origin() {
 async fn full_backlog_refuses_invalidations_without_an_origin() {
     let (cluster, key) = three_nodes(false).await;
     overfill_backlog(&cluster);
-    assert!(cluster.groups[0].invalidation_backlog().is_full);
+    assert!(cluster.groups[0].courier().stats().is_full);
     assert_eq!(cluster.groups[0].invalidate(&key, TIMEOUT).await.unwrap_err().kind(), ErrorKind::Overloaded);
     cluster.release(1);
     wait_for_delivery(&cluster).await;
@@ -260,7 +260,7 @@ async fn stopping_node_waits_for_its_backlog() {
     cluster.block(1);
     cluster.groups[0].invalidate(&key, SECOND).await.unwrap_err();
     cluster.reconnect(1);
-    cluster.groups[0].finish_invalidations(Instant::now() + TIMEOUT).await;
+    cluster.groups[0].courier().wait_until_delivered(Instant::now() + TIMEOUT).await;
     assert!(!has_value(&cluster, 1, &key).await);
 }
 

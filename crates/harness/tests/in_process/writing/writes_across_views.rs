@@ -485,7 +485,7 @@ async fn replay_drops_a_cached_value_that_the_write_may_not_have_replaced() {
         deadline: Instant::now() + TIMEOUT,
         trace: None,
     };
-    cluster.groups[2].serve_write(notification, Protocol::Grpc).await.unwrap_err();
+    cluster.groups[2].writes().serve_write(notification, Protocol::Grpc).await.unwrap_err();
     join(&cluster).await;
     spawn_put_once(&cluster.groups[2], &key, Condition::Always).await.unwrap().unwrap();
     assert_eq!(text(&cluster.get(2, &key).await.unwrap()), "new");

@@ -116,7 +116,7 @@ impl Exceptions<'_> {
     /// Returns the parts of `loss` that a report accounts for. A report covers no value that was written after it. It
     /// may follow the first miss, because a node reports a loss "when it has restored what is left of the slot".
     pub(in crate::verdict) fn reported_parts(&self, key: &KeyHistory, loss: &Period) -> Vec<Period> {
-        if self.leaves_no_witness(key, loss) {
+        if self.leaves_no_reporter(key, loss) {
             return vec![loss.clone()];
         }
         let restore_time = FILL_TIME + self.world.plan.transfer_time();
@@ -135,7 +135,7 @@ impl Exceptions<'_> {
 
     /// "If all nodes that the owner has ever reached have restarted, none is left to report the loss." Returns whether
     /// they were down at some time between `loss` and the takeover.
-    fn leaves_no_witness(&self, key: &KeyHistory, loss: &Period) -> bool {
+    fn leaves_no_reporter(&self, key: &KeyHistory, loss: &Period) -> bool {
         let period = loss.start.saturating_sub(FILL_TIME)..until_recovered(loss).end;
         let is_start = |event: &Event, node| matches!(event, Event::Started { node: it } if *it == node);
         let is_back = |node, time: Period| self.timeline.iter().any(|(at, it)| is_start(it, node) && time.contains(at));
@@ -197,8 +197,8 @@ impl Exceptions<'_> {
                 let owners = self.recent_owners(key, &(starts[0]..if has_quorum { starts[1] } else { period.end }));
                 let backups = starts.map(|at| self.copies_at(key.slot(), at).backups).concat();
                 let is_removed = |node: &&usize| first.removes(**node) || second.removes(**node);
-                let has_witnesses = has_quorum && self.running_throughout(&period) >= self.world.plan.min_members;
-                let is_other = |node: &usize, owner| node != owner && (!has_witnesses || backups.contains(node));
+                let has_covering_quorum = has_quorum && self.running_throughout(&period) >= self.world.plan.min_members;
+                let is_other = |node: &usize, owner| node != owner && (!has_covering_quorum || backups.contains(node));
                 let is_new_owner = |node: &usize| owners.contains(node) && !is_removed(&node);
                 let counts = |it: &&NodeFailure| {
                     it.kind != FailureKind::Link

@@ -40,12 +40,10 @@ use self::{
     pending::{Completion, LinkFailure, PendingRequest, PendingRequests, RequestKind},
 };
 use super::{dial::Dialer, progress::ReceivedBytes, transit::ResponderClock};
-use crate::{
-    grpc::{
-        limits,
-        proto::{Answer, Frame},
-        wire::{chunks, codec::RawFrame, convert, fast_path::ResponseFrame},
-    },
+use crate::grpc::{
+    limits,
+    proto::{Answer, Frame},
+    wire::{chunks, codec::RawFrame, convert, fast_path::ResponseFrame},
 };
 
 /// The number of requests encoded before the table lock is offered to other threads.
