@@ -72,15 +72,6 @@ pub(crate) fn count(arguments: &[&str]) -> TaskResult {
     }
 }
 
-/// Runs the comparison as a step of `cargo xtask test`.
-pub(crate) fn check(without: &needs::SkipList) -> TaskResult {
-    if without.contains(&needs::VALGRIND) {
-        println!("Skipped: counting instructions requires valgrind.");
-        return Ok(());
-    }
-    compare(&[])
-}
-
 fn compare(requests: &[&str]) -> TaskResult {
     let (record, compiler) = (Baseline::read()?, compiler()?);
     let figures = measure(requests, KEYS)?;

@@ -4,6 +4,7 @@
 //! links none of its crates, so that it starts quickly.
 
 mod api;
+mod background;
 mod bench;
 mod clients;
 mod command;
@@ -28,9 +29,10 @@ mod workspace;
 
 use std::{env, error::Error, process::ExitCode};
 
+use background::BackgroundCommand;
 use command::{WORKSPACE, cargo, run};
 use steps::Steps;
-use suite::Level;
+use suite::{Level, TestPlan};
 use workspace::Workspace;
 
 /// A result whose error is a message for the user.
@@ -49,11 +51,11 @@ Before you submit
 
 To repeat one step of `test`
   needs     install the real servers that tests run against
+  checks    the steps that only compute: format, tidy, deps, packages, clippy, api and the clusters in one process
   tidy      layering, leftovers, sizes and links
   deps      the dependencies' licences, sources, versions and number
   clients   lint, type-check and test the libraries for Python and Node.js
   api       [--update]: compare the public API with its baseline, or record compatible changes
-  count     [--update] [--long] [REQUEST…]: compare instructions per request with their baseline, or rewrite it
 
 After changing the protocol
   explore   check every reachable state of a slot on three nodes, and of small sets of writes
@@ -63,6 +65,7 @@ After changing the protocol
   rollouts  restart, replace and scale clusters under load, with gossip, DNS and etcd
 
 After changing
+  count     a request's path: [--update] [--long] [REQUEST…] compares its instructions with a baseline, or rewrites that
   sanitize  unsafe code: run its tests under the address sanitizer
   fuzz      a parser: peer|parsers [--seconds N] [--seed S] feeds the peer protocol or the others mutated input
   suites    a client API: openapi runs schemathesis; redis [--binary FILE] runs the tests of Redis clients
@@ -97,6 +100,7 @@ fn main() -> ExitCode {
         ["test"] => test(Level::Ordinary),
         ["test", "--full"] => test(Level::Full),
         ["quick"] => quick(),
+        ["checks"] => checks(),
         ["needs"] => {
             Steps::new().step("real software", || needs::install_for_tests(&mut needs::SkipList::default())).finish()
         }
@@ -167,19 +171,19 @@ fn test(level: Level) -> ExitCode {
         return ExitCode::SUCCESS;
     }
     let mut skipped = needs::SkipList::default();
-    let steps = Steps::new()
-        .step("real software", || needs::install_for_tests(&mut skipped))
-        .step("format", check_format)
-        .step("tidy", check_tidy)
-        .step("dependencies", check_dependencies)
-        .step("packages", package::check_contents)
-        .step("tests", || suite::run_tests(level, &skipped))
+    let mut plan = None;
+    let steps = Steps::new().step("real software", || needs::install_for_tests(&mut skipped)).step("build", || {
+        plan = Some(TestPlan::build(level, &skipped)?);
+        Ok(())
+    });
+    let Some(plan) = plan else { return steps.finish() };
+    let checks = BackgroundCommand::start("checks");
+    let steps = steps
+        .step("tests", || plan.run_shared())
+        .step("idle tests", || plan.run_while_idle())
         .step("clients", || clients::libraries::check(&skipped))
-        .step("clippy", check_clippy)
-        .step("docs and API", api::check)
         .step("doc tests", run_doc_tests)
-        .step("lock file", compare::check_lock_file)
-        .step("count", || count::check(&skipped));
+        .step("rest of checks", || checks?.finish());
     if level == Level::Ordinary {
         return steps.finish();
     }
@@ -189,6 +193,20 @@ fn test(level: Level) -> ExitCode {
         .step("explore", explore)
         .step("smoke", || smoke::smoke(&skipped))
         .step("README", check_readme)
+        .finish()
+}
+
+/// Runs the steps whose results do not depend on real time.
+fn checks() -> ExitCode {
+    Steps::new()
+        .step("format", check_format)
+        .step("tidy", check_tidy)
+        .step("dependencies", check_dependencies)
+        .step("packages", package::check_contents)
+        .step("lock file", compare::check_lock_file)
+        .step("clippy", check_clippy)
+        .step("docs and API", api::check)
+        .step("cluster tests", suite::run_in_process)
         .finish()
 }
 

@@ -247,7 +247,6 @@ const PREREQUISITES: &[Prerequisite] = &[
     REDIS,
     RCLONE,
     NGINX,
-    VALGRIND,
     MEMCACHED,
     WRK,
     PROMTOOL,
@@ -559,7 +558,7 @@ mod tests {
         assert!(
             message.contains("`og`")
                 && message.contains(
-                    "it can name go, etcd, consul, postgres, pgbouncer, redis, rclone, nginx, valgrind, memcached, wrk, promtool, mount, loop"
+                    "it can name go, etcd, consul, postgres, pgbouncer, redis, rclone, nginx, memcached, wrk, promtool, mount, loop"
                 ),
             "{message}"
         );

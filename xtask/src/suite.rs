@@ -7,12 +7,13 @@
 //!
 //! Any other reason is an error, so that no test drops out of all levels unnoticed.
 
-use std::{path::Path, process::Command, thread};
+use std::{fs, path::Path, process::Command, thread};
 
 use crate::{
     TaskResult,
-    command::{WORKSPACE, build_executables, cargo, run_checked, stdout_of, succeeds},
+    command::{WORKSPACE, build_executables, cargo, run, run_checked, stdout_of, succeeds},
     needs::{self, SkipList},
+    workspace,
 };
 
 /// For a test that asserts a duration, or that a starved process would fail.
@@ -20,6 +21,9 @@ const IDLE: &str = "an idle machine";
 
 /// For a test that only [`Level::Full`] has time for.
 const MINUTES: &str = "minutes";
+
+/// The binary with the tests of clusters in one process.
+const IN_PROCESS: &str = "in_process";
 
 /// `.config/nextest.toml` says how many of these threads each kind of test takes.
 const THREADS_PER_CPU: usize = 4;
@@ -111,27 +115,76 @@ pub(crate) fn tests_in(module: &str, options: &[&str]) -> Command {
     tests
 }
 
-/// Runs the tests of `level`, except the doc tests.
-pub(crate) fn run_tests(level: Level, without: &SkipList) -> TaskResult {
-    let SetApart { skipped, mut while_idle } = SetApart::find(&[], level, without)?;
-    assert!(!while_idle.is_empty(), "an empty list of names would select every test");
-    let run = |runner: &[&str], selection: &[String]| {
-        let mut command = cargo(runner);
-        command.args(WORKSPACE).args(["--no-fail-fast", "--", "--include-ignored", "--exact"]).args(selection);
-        // The command line is too long to repeat.
-        run_checked(&mut command).map_err(|_| "Tests failed.".into())
-    };
-    let set_apart = [skipped, while_idle.clone()].concat();
-    if succeeds("cargo nextest --version") {
+/// The built tests of one level, except the doc tests and [the clusters in one process](run_in_process).
+pub(crate) struct TestPlan {
+    set_apart: SetApart,
+    /// The options that make nextest use the build as it is, or `None` without nextest.
+    reuse_build: Option<Vec<String>>,
+}
+
+impl TestPlan {
+    pub(crate) fn build(level: Level, without: &SkipList) -> TaskResult<Self> {
+        let set_apart = SetApart::find(&[], level, without)?;
+        assert!(!set_apart.while_idle.is_empty(), "an empty list of names would select every test");
+        if !succeeds("cargo nextest --version") {
+            println!("With cargo-nextest installed, more tests run at a time.");
+            return Ok(Self { set_apart, reuse_build: None });
+        }
+        Ok(Self { set_apart, reuse_build: Some(describe_build()?) })
+    }
+
+    /// Runs the tests that can share the machine.
+    pub(crate) fn run_shared(&self) -> TaskResult {
+        let set_apart = [&self.set_apart.skipped[..], &self.set_apart.while_idle].concat();
+        let Some(reuse_build) = &self.reuse_build else {
+            let selection = [skip_arguments(&set_apart), vec!["--exact".to_owned()]].concat();
+            return run_selected(cargo(["test", "--tests"]).args(WORKSPACE), &selection);
+        };
         let threads = THREADS_PER_CPU * thread::available_parallelism().map_or(1, usize::from);
         // Unless tests are also selected by name, nextest ignores `--skip` after `--exact`.
-        let others = Vec::from_iter(set_apart.iter().map(|name| format!("not test(={name})"))).join(" and ");
-        let shared = run(&["nextest", "run", "--profile", "shared", "-j", &threads.to_string(), "-E", &others], &[]);
-        return shared.and(run(&["nextest", "run", "--profile", "idle"], &while_idle));
+        let others = set_apart.iter().map(|name| format!(" and not test(={name})")).collect::<String>();
+        let filter = format!("not binary({IN_PROCESS}){others}");
+        let mut nextest = cargo(["nextest", "run", "--profile", "shared", "-j", &threads.to_string(), "-E", &filter]);
+        run_selected(nextest.args(reuse_build), &[])
     }
-    println!("With cargo-nextest installed, more tests run at a time.");
-    while_idle.push("--test-threads=1".to_owned());
-    run(&["test", "--tests"], &skip_arguments(&set_apart)).and(run(&["test", "--tests"], &while_idle))
+
+    /// Runs the tests that need an idle machine.
+    pub(crate) fn run_while_idle(&self) -> TaskResult {
+        let mut selection = [&self.set_apart.while_idle[..], &["--exact".to_owned()]].concat();
+        let Some(reuse_build) = &self.reuse_build else {
+            selection.push("--test-threads=1".to_owned());
+            return run_selected(cargo(["test", "--tests"]).args(WORKSPACE), &selection);
+        };
+        run_selected(cargo(["nextest", "run", "--profile", "idle"]).args(reuse_build), &selection)
+    }
+}
+
+/// Runs the clusters in one process. Their time is paused, so they pass however little CPU time they get.
+pub(crate) fn run_in_process() -> TaskResult {
+    run(cargo(["test", "--test", IN_PROCESS]).args(WORKSPACE).args(["--", "--quiet"]))
+}
+
+/// Saves what nextest has to know of the build, and returns the options that pass it. Otherwise nextest would ask cargo,
+/// and wait for the lock that clippy holds meanwhile.
+fn describe_build() -> TaskResult<Vec<String>> {
+    let dir = workspace::root().join("target/nextest");
+    fs::create_dir_all(&dir)?;
+    let mut binaries = cargo(["nextest", "list", "--list-type=binaries-only", "--message-format=json"]);
+    binaries.args(WORKSPACE);
+    let packages = cargo(["metadata", "--format-version=1", "--all-features", "--locked"]);
+    let mut options = Vec::new();
+    for (name, mut command) in [("binaries-metadata", binaries), ("cargo-metadata", packages)] {
+        let file = dir.join(format!("{name}.json"));
+        fs::write(&file, stdout_of(&mut command)?)?;
+        options.push(format!("--{name}={}", file.display()));
+    }
+    Ok(options)
+}
+
+fn run_selected(runner: &mut Command, selection: &[String]) -> TaskResult {
+    runner.args(["--no-fail-fast", "--", "--include-ignored"]).args(selection);
+    // The command line is too long to repeat.
+    run_checked(runner).map_err(|_| "Tests failed.".into())
 }
 
 /// A test binary prints the reason of an ignored test only when it is asked to run that test.

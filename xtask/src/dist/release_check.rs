@@ -18,8 +18,9 @@ use crate::{
 };
 
 /// The commands of xtask that a release must pass.
-const CHECKS: [&str; 13] = [
+const CHECKS: [&str; 14] = [
     "test --full",
+    "count",
     "features",
     "package",
     "deploy",
