@@ -4,7 +4,6 @@
 
 mod cache;
 mod fuzz;
-mod groupcache;
 mod grpc;
 mod http;
 mod node;

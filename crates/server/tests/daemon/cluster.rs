@@ -239,6 +239,11 @@ impl Cluster {
         self.nodes[index] = self.spawn(index, &[]).listening().await;
     }
 
+    /// Returns the address at which a static node's peers call it.
+    pub(crate) fn address(&self, index: usize) -> SocketAddr {
+        self.ports[index].member.address()
+    }
+
     /// Rewrites the member list in a node's configuration file. It takes effect on the next reload.
     pub(crate) fn set_member_list(&mut self, index: usize, list: &str) {
         let members = members_line(&self.ports, list);

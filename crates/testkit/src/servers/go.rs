@@ -80,7 +80,7 @@ fn escaped(key: &str) -> String {
 }
 
 /// Fetches a URL over a new connection.
-pub async fn fetch(url: &str) -> (StatusCode, Bytes) {
+async fn fetch(url: &str) -> (StatusCode, Bytes) {
     let uri: Uri = url.parse().expect("a URL");
     let authority = uri.authority().expect("an authority").as_str().to_owned();
     let stream = TcpStream::connect(&authority).await.expect("it listens");
