@@ -9,12 +9,12 @@ use larder_testkit::{loopback::own_address, poll::poll_until};
 use super::*;
 
 /// Starts nodes on loopback, with the first node as the seed.
-struct TestCluster {
+struct LoopbackGossip {
     clock: Arc<TokioClock>,
     seed: OnceLock<SocketAddr>,
 }
 
-impl TestCluster {
+impl LoopbackGossip {
     /// Pauses tokio's clock, so that the test runs in virtual time.
     fn new() -> Self {
         tokio::time::pause();
@@ -33,7 +33,7 @@ impl TestCluster {
     }
 }
 
-impl RegistryFixture for TestCluster {
+impl RegistryFixture for LoopbackGossip {
     async fn join(&self, me: Member) -> Result<Arc<dyn Membership>, Error> {
         Ok(Arc::new(self.start(me).await?))
     }
@@ -43,7 +43,7 @@ impl RegistryFixture for TestCluster {
     }
 }
 
-registered_membership_contract!(contract, TestCluster::new());
+registered_membership_contract!(contract, LoopbackGossip::new());
 
 /// Simulates partitions and packet loss, and records traffic.
 #[derive(Clone, Default)]
@@ -85,7 +85,7 @@ impl FaultyNetwork {
     }
 }
 
-impl TestCluster {
+impl LoopbackGossip {
     async fn start_serving(&self, network: &FaultyNetwork, name: &str) -> Gossip {
         let node = self.start_named(network, name, Some([1; KEY_LEN])).await;
         node.announce(MemberState::Serving).await.unwrap();
@@ -136,7 +136,7 @@ async fn assert_stable(nodes: &[&Gossip], time: Duration) {
     }
 }
 
-async fn start_six_nodes(nodes: &TestCluster, network: &FaultyNetwork) -> Vec<Gossip> {
+async fn start_six_nodes(nodes: &LoopbackGossip, network: &FaultyNetwork) -> Vec<Gossip> {
     let mut all = Vec::new();
     for name in ["a", "b", "c", "d", "e", "f"] {
         all.push(nodes.start_serving(network, name).await);
@@ -145,7 +145,7 @@ async fn start_six_nodes(nodes: &TestCluster, network: &FaultyNetwork) -> Vec<Go
     all
 }
 
-async fn start_in_cluster(nodes: &TestCluster, cluster: &str, name: &str) -> Gossip {
+async fn start_in_cluster(nodes: &LoopbackGossip, cluster: &str, name: &str) -> Gossip {
     let keys = GossipKeys::single(None).for_cluster(cluster);
     let node = nodes.start_keyed(&FaultyNetwork::default(), Member::new(name, name), keys).await;
     node.announce(MemberState::Serving).await.unwrap();
@@ -154,7 +154,7 @@ async fn start_in_cluster(nodes: &TestCluster, cluster: &str, name: &str) -> Gos
 
 #[tokio::test]
 async fn node_of_another_cluster_gets_no_reply() {
-    let nodes = TestCluster::new();
+    let nodes = LoopbackGossip::new();
     let (a, b) = (start_in_cluster(&nodes, "live", "a").await, start_in_cluster(&nodes, "live", "b").await);
     let stranger = start_in_cluster(&nodes, "trial", "x").await;
     wait_for_members(&[&a, &b], "a b").await;
@@ -165,7 +165,7 @@ async fn node_of_another_cluster_gets_no_reply() {
 
 #[tokio::test]
 async fn unnamed_node_joins_named_clusters_without_merging_them() {
-    let nodes = TestCluster::new();
+    let nodes = LoopbackGossip::new();
     let unnamed = start_in_cluster(&nodes, "", "u").await;
     let (live, trial) = (start_in_cluster(&nodes, "live", "a").await, start_in_cluster(&nodes, "trial", "x").await);
     wait_for_members(&[&unnamed], "a u x").await;
@@ -178,7 +178,7 @@ async fn unnamed_node_joins_named_clusters_without_merging_them() {
 
 #[tokio::test]
 async fn partitioned_halves_continue_and_converge_after_healing() {
-    let (nodes, network) = (TestCluster::new(), FaultyNetwork::default());
+    let (nodes, network) = (LoopbackGossip::new(), FaultyNetwork::default());
     let all = start_six_nodes(&nodes, &network).await;
     let all: Vec<&Gossip> = all.iter().collect();
     let (one, other) = all.split_at(2);
@@ -195,7 +195,7 @@ async fn partitioned_halves_continue_and_converge_after_healing() {
 
 #[tokio::test]
 async fn nodes_that_start_together_list_each_other_once_they_have_joined() {
-    let nodes = TestCluster::new();
+    let nodes = LoopbackGossip::new();
     let mut sockets = Vec::new();
     for name in ["a", "b", "c"] {
         sockets.push((name, UdpSocket::bind(own_address()).await.unwrap()));
@@ -214,7 +214,7 @@ async fn nodes_that_start_together_list_each_other_once_they_have_joined() {
 
 #[tokio::test]
 async fn seeds_reunite_halves_that_have_forgotten_each_other() {
-    let (nodes, network) = (TestCluster::new(), FaultyNetwork::default());
+    let (nodes, network) = (LoopbackGossip::new(), FaultyNetwork::default());
     let (a, b) = (nodes.start_serving(&network, "a").await, nodes.start_serving(&network, "b").await);
     wait_for_members(&[&a, &b], "a b").await;
     network.partition(&[&a], &[&b]);
@@ -227,7 +227,7 @@ async fn seeds_reunite_halves_that_have_forgotten_each_other() {
 
 #[tokio::test]
 async fn two_second_pause_is_tolerated_and_a_longer_one_removes_the_node() {
-    let (nodes, network) = (TestCluster::new(), FaultyNetwork::default());
+    let (nodes, network) = (LoopbackGossip::new(), FaultyNetwork::default());
     let all = start_six_nodes(&nodes, &network).await;
     let all: Vec<&Gossip> = all.iter().collect();
     let (paused, others) = all.split_at(1);
@@ -246,7 +246,7 @@ async fn two_second_pause_is_tolerated_and_a_longer_one_removes_the_node() {
 /// Heartbeats spread indirectly, so one broken link does not hide a node from any peer.
 #[tokio::test]
 async fn one_way_link_failure_removes_no_members() {
-    let (nodes, network) = (TestCluster::new(), FaultyNetwork::default());
+    let (nodes, network) = (LoopbackGossip::new(), FaultyNetwork::default());
     let all = start_six_nodes(&nodes, &network).await;
     let all: Vec<&Gossip> = all.iter().collect();
     network.0.lock().blocked_links = vec![(all[0].address(), all[1].address()), (all[3].address(), all[2].address())];
@@ -255,7 +255,7 @@ async fn one_way_link_failure_removes_no_members() {
 
 #[tokio::test]
 async fn one_third_packet_loss_removes_no_members() {
-    let (nodes, network) = (TestCluster::new(), FaultyNetwork::default());
+    let (nodes, network) = (LoopbackGossip::new(), FaultyNetwork::default());
     network.0.lock().rng = fastrand::Rng::with_seed(7);
     let all = start_six_nodes(&nodes, &network).await;
     let all: Vec<&Gossip> = all.iter().collect();
@@ -268,7 +268,7 @@ async fn one_third_packet_loss_removes_no_members() {
 
 #[tokio::test]
 async fn node_with_a_wrong_or_missing_key_cannot_join() {
-    let (nodes, network) = (TestCluster::new(), FaultyNetwork::default());
+    let (nodes, network) = (LoopbackGossip::new(), FaultyNetwork::default());
     let (a, b) = (nodes.start_serving(&network, "a").await, nodes.start_serving(&network, "b").await);
     let foreign = nodes.start_named(&network, "foreign", Some([2; KEY_LEN])).await;
     let keyless = nodes.start_named(&network, "keyless", None).await;
@@ -283,7 +283,7 @@ async fn node_with_a_wrong_or_missing_key_cannot_join() {
 
 #[tokio::test]
 async fn running_cluster_gains_and_changes_its_key_without_losing_a_member() {
-    let (nodes, network) = (TestCluster::new(), FaultyNetwork::default());
+    let (nodes, network) = (LoopbackGossip::new(), FaultyNetwork::default());
     let keys = [(); 3].map(|()| GossipKeys::single(None));
     let mut all = Vec::new();
     for (name, keys) in ["a", "b", "c"].into_iter().zip(&keys) {
@@ -309,7 +309,7 @@ async fn running_cluster_gains_and_changes_its_key_without_losing_a_member() {
 
 #[tokio::test]
 async fn node_with_unreachable_seeds_starts_alone_and_joins_later() {
-    let (nodes, network) = (TestCluster::new(), FaultyNetwork::default());
+    let (nodes, network) = (LoopbackGossip::new(), FaultyNetwork::default());
     let location = UdpSocket::bind(own_address()).await.unwrap().local_addr().unwrap();
     nodes.seed.set(location).unwrap();
     let b = nodes.start_serving(&network, "b").await;
@@ -323,7 +323,7 @@ async fn node_with_unreachable_seeds_starts_alone_and_joins_later() {
 /// The first node has no seeds, so it depends on its saved peer addresses.
 #[tokio::test]
 async fn restarted_first_node_rejoins_before_it_announces_itself() {
-    let (nodes, directory) = (TestCluster::new(), tempfile::tempdir().unwrap());
+    let (nodes, directory) = (LoopbackGossip::new(), tempfile::tempdir().unwrap());
     let location = UdpSocket::bind(own_address()).await.unwrap().local_addr().unwrap();
     let first = async || {
         let mut config = nodes.config(Member::new("a", "a"), location);
@@ -354,7 +354,7 @@ async fn restarted_first_node_rejoins_before_it_announces_itself() {
 /// Both nodes take the same name while they are partitioned from each other.
 #[tokio::test]
 async fn older_node_keeps_a_duplicate_name_when_clusters_merge() {
-    let (nodes, network) = (TestCluster::new(), FaultyNetwork::default());
+    let (nodes, network) = (LoopbackGossip::new(), FaultyNetwork::default());
     let first = nodes.start_serving(&network, "a").await;
     sleep(Duration::from_millis(1)).await;
     let second = nodes.start_named(&network, "a", Some([1; KEY_LEN])).await;
@@ -383,7 +383,7 @@ async fn wait_for_address_of_a(nodes: &[&Gossip], address: &str) {
 }
 
 /// Starts three nodes, partitions node `a` for `time`, then starts a replacement with the same name.
-async fn replace_partitioned_node(nodes: &TestCluster, network: &FaultyNetwork, time: Duration) -> [Gossip; 4] {
+async fn replace_partitioned_node(nodes: &LoopbackGossip, network: &FaultyNetwork, time: Duration) -> [Gossip; 4] {
     let (b, c) = (nodes.start_serving(network, "b").await, nodes.start_serving(network, "c").await);
     let first = nodes.start_member(network, Member::new("a", "first"), Some([1; KEY_LEN])).await;
     first.announce(MemberState::Serving).await.unwrap();
@@ -400,7 +400,7 @@ async fn replace_partitioned_node(nodes: &TestCluster, network: &FaultyNetwork, 
 
 /// Checks that the original node loses its name, because the replacement has been serving in its place.
 async fn assert_original_loses_its_name(partitioned_for: Duration) {
-    let (nodes, network) = (TestCluster::new(), FaultyNetwork::default());
+    let (nodes, network) = (LoopbackGossip::new(), FaultyNetwork::default());
     let [first, second, b, c] = replace_partitioned_node(&nodes, &network, partitioned_for).await;
     network.heal();
     let others = async { assert_stable(&[&second, &b, &c], Duration::from_secs(10)).await };
@@ -426,7 +426,7 @@ async fn returning_node_loses_its_name_even_after_peers_forgot_it() {
 
 #[tokio::test]
 async fn returning_node_regains_its_name_if_the_replacement_is_dead() {
-    let (nodes, network) = (TestCluster::new(), FaultyNetwork::default());
+    let (nodes, network) = (LoopbackGossip::new(), FaultyNetwork::default());
     let [first, second, b, c] = replace_partitioned_node(&nodes, &network, Duration::ZERO).await;
     network.partition(&[&first, &second], &[&b, &c]);
     let both = (second.address(), first.address());
@@ -444,7 +444,7 @@ async fn returning_node_regains_its_name_if_the_replacement_is_dead() {
 
 #[tokio::test]
 async fn hostile_datagrams_do_no_harm() {
-    let (nodes, network) = (TestCluster::new(), FaultyNetwork::default());
+    let (nodes, network) = (LoopbackGossip::new(), FaultyNetwork::default());
     let all = start_six_nodes(&nodes, &network).await;
     let all: Vec<&Gossip> = all.iter().collect();
     // The nodes may converge before enough datagrams have been recorded.
@@ -544,7 +544,7 @@ fn gossip_continues_while_all_workers_are_busy() {
 
 #[tokio::test]
 async fn suspected_member_is_removed_at_once_only_if_it_is_gone() {
-    let (cluster, network) = (TestCluster::new(), FaultyNetwork::default());
+    let (cluster, network) = (LoopbackGossip::new(), FaultyNetwork::default());
     let (a, b) = (cluster.start_serving(&network, "a").await, cluster.start_serving(&network, "b").await);
     let c = cluster.start_serving(&network, "c").await;
     wait_for_members(&[&a, &b, &c], "a b c").await;

@@ -5,8 +5,10 @@
 mod coincidences;
 mod copies;
 mod default_ttl;
+mod differing_lists;
 mod edit_batches;
 mod events;
+mod example;
 mod getting;
 mod gossip;
 mod insight;

@@ -79,7 +79,7 @@ async fn flush_all_can_be_called_again_after_more_writes() {
 }
 
 #[tokio::test]
-#[ignore = "needs an idle machine"]
+#[ignore = "needs an idle machine, minutes"]
 async fn node_without_a_quorum_shuts_down_without_flushing_or_waiting() {
     let (dirs, rows) = ([(); 2].map(|()| tempfile::tempdir().unwrap()), Rows::default());
     let (a, users, behind) =

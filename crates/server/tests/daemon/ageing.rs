@@ -160,7 +160,7 @@ fn sum_of(metrics: &str, parts: &[&str]) -> usize {
 }
 
 #[tokio::test]
-#[ignore = "needs etcd"]
+#[ignore = "needs etcd, minutes"]
 async fn etcd_as_registry_and_lock_service() {
     if passed_in_own_process() {
         return;
@@ -190,7 +190,7 @@ async fn etcd_as_registry_and_lock_service() {
 }
 
 #[tokio::test]
-#[ignore = "needs consul"]
+#[ignore = "needs consul, minutes"]
 async fn consul_as_registry_and_lock_service() {
     if passed_in_own_process() {
         return;
@@ -240,7 +240,7 @@ async fn postgres_as_origin_with_a_feed() {
 }
 
 #[tokio::test]
-#[ignore = "needs redis"]
+#[ignore = "needs redis, minutes"]
 async fn redis_as_origin_with_a_feed_and_as_lock_service() {
     if passed_in_own_process() {
         return;

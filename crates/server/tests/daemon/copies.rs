@@ -82,7 +82,7 @@ async fn kills_of_random_nodes_lose_no_acknowledged_write() {
 }
 
 #[tokio::test]
-#[ignore = "needs an idle machine"]
+#[ignore = "needs an idle machine, minutes"]
 async fn rolling_restarts_with_one_kill_each_lose_no_acknowledged_write() {
     let seed = seed();
     eprintln!("seed {seed}");

@@ -28,7 +28,7 @@ async fn lists_quota(node: &Daemon) -> bool {
 }
 
 #[tokio::test]
-#[ignore = "needs etcd"]
+#[ignore = "needs etcd, minutes"]
 async fn full_etcd_is_named_and_a_stop_is_neither_a_loss_nor_reported_as_one() {
     let etcd = EtcdServer::start_with_quota(QUOTA);
     let settings = format!("{}\nlocks = 'etcd'", etcd.discovery_settings());

@@ -16,25 +16,12 @@ use crate::{
     support::concurrent_gets::ConcurrentGets,
 };
 
-/// Returns the maximum number of peer requests for one get when nodes disagree about the owner.
-///
-/// Over gRPC, a non-owner redirects. The requester tries four nodes and then the stand-in, which may forward once. Over
-/// HTTP, the first node always serves the request.
-const fn hops_max(transport: TransportKind) -> u64 {
-    match transport {
-        TransportKind::Grpc => 6,
-        TransportKind::Http => 1,
-    }
-}
-
 /// Much shorter than the request timeout, to catch requests that stall.
 const RESPONSE_TIME_MAX: Duration = Duration::from_secs(5);
 
 over_each_transport!(
     every_node_reports_the_client_addresses_of_all_members,
     member_list_order_does_not_affect_ownership,
-    differing_member_lists_cause_no_loops_or_wrong_values,
-    write_that_reaches_no_owner_is_rejected_not_forwarded,
 );
 
 /// The addresses are known immediately, without prior traffic, even though gRPC member lists don't contain them.
@@ -83,12 +70,14 @@ async fn member_list_order_does_not_affect_ownership(transport: TransportKind) {
     assert!(digests.iter().all(|digest| *digest == digests[0]), "{digests:?}");
 }
 
-async fn differing_member_lists_cause_no_loops_or_wrong_values(transport: TransportKind) {
+/// The first node that is asked serves the get. The clusters in one process test gRPC, over which it would redirect.
+#[tokio::test]
+async fn differing_member_lists_cause_no_loops_or_wrong_values_over_http() {
     // First a cycle: a knows b, b knows c, and c knows a. In the other cases one node knows all members and the rest
     // know fewer.
     for lists in [&["ab", "bc", "ca"][..], &["abc", "bc", "c"], &["abcd", "bad", "cd", "da"]] {
         let origin = Origin::start().await;
-        let cluster = Cluster::with_member_lists(transport, lists, &origin.group("")).await;
+        let cluster = Cluster::with_member_lists(TransportKind::Http, lists, &origin.group("")).await;
         let nodes: Vec<usize> = (0..lists.len()).collect();
         let keys = (0..300).map(|caller| format!("key{}", caller % 20));
         let gets = ConcurrentGets::start(&cluster, &nodes, keys).await;
@@ -101,15 +90,16 @@ async fn differing_member_lists_cause_no_loops_or_wrong_values(transport: Transp
                 let key = format!("hop{number}-{index}");
                 assert_eq!(node.send(get_key(&key)).await.text(), origin_value(&key), "{lists:?}");
                 let now = cluster.metric("larder_server_requests_total").await;
-                assert!(now <= forwarded + hops_max(transport), "{lists:?}: {} hops", now - forwarded);
+                assert!(now <= forwarded + 1, "{lists:?}: {} hops", now - forwarded);
                 forwarded = now;
             }
         }
     }
 }
 
-async fn write_that_reaches_no_owner_is_rejected_not_forwarded(transport: TransportKind) {
-    let cluster = Cluster::with_member_lists(transport, &["ab", "bc", "ca"], "[groups.g]").await;
+#[tokio::test]
+async fn write_that_reaches_no_owner_is_rejected_not_forwarded_over_http() {
+    let cluster = Cluster::with_member_lists(TransportKind::Http, &["ab", "bc", "ca"], "[groups.g]").await;
     // Use enough keys that some reach no node that considers itself the owner. Each such write is retried for two
     // thirds of a second, so the keys are written concurrently.
     let count_refusals = async |number| {

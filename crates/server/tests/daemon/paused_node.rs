@@ -44,7 +44,7 @@ async fn connect(node: &Daemon, len: usize) -> Vec<Connection> {
 }
 
 #[tokio::test]
-#[ignore = "needs an idle machine"]
+#[ignore = "needs an idle machine, minutes"]
 async fn resumed_node_does_not_serve_from_its_stale_view() {
     let [a, b, paused] = &start_three_nodes("[groups.g]").await;
     let keys = moving_keys(&NAMES, &["a", "b"]);

@@ -206,10 +206,11 @@ async fn assert_unaffected(nodes: &[&Daemon; 3], changes: [u64; 3], origin: &Ori
 }
 
 /// Generates one test per registry from each listed function, which takes the registry as its argument.
+/// The daemon treats both alike, and `larder-cluster` tests each by itself, so an ordinary run waits only for etcd.
 macro_rules! by_each_registry {
     ($($test:ident),+ $(,)?) => {
         $crate::support::tests_with_server!(by_etcd EtcdServer Registry "needs etcd" $($test)+);
-        $crate::support::tests_with_server!(by_consul ConsulServer Registry "needs consul" $($test)+);
+        $crate::support::tests_with_server!(by_consul ConsulServer Registry "needs consul, minutes" $($test)+);
     };
 }
 pub(crate) use by_each_registry;

@@ -32,7 +32,7 @@ async fn few_queries_stay_right_with_keys_as_identities() {
 }
 
 #[tokio::test]
-#[ignore = "needs postgres, an idle machine"]
+#[ignore = "needs postgres, an idle machine, minutes"]
 async fn few_queries_stay_right_with_full_identities() {
     search(composer::compose, Identity::Full, FEW_SEEDS).await;
 }

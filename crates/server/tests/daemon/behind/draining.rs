@@ -34,7 +34,7 @@ async fn stop_together(nodes: &[Daemon]) {
 }
 
 #[tokio::test]
-#[ignore = "needs an idle machine"]
+#[ignore = "needs an idle machine, minutes"]
 async fn nodes_that_stop_together_strand_no_write_behind_a_flush_that_outlasts_the_drain() {
     // The origin fences, because the abandoned flushes reach it late.
     let (dir, sink) = (tempfile::tempdir().unwrap(), Sink::start_with_fencing().await);

@@ -107,7 +107,7 @@ async fn first_static_node_to_restart_serves_its_own_keys_but_rejects_writes() {
 
 /// The other node accepted writes in the meantime, so a restarted node must wait for the members of its last view (B6).
 #[tokio::test]
-#[ignore = "needs an idle machine"]
+#[ignore = "needs an idle machine, minutes"]
 async fn first_gossip_node_to_restart_waits_for_the_peer_with_newer_records() {
     let (mut cluster, sink, _dir) = start_with_failing_origin(DiscoveryMode::Gossip, 2).await;
     let keys = keys();
@@ -164,7 +164,7 @@ async fn check_restart_orders(discovery: DiscoveryMode, default_count: usize) {
 }
 
 #[tokio::test]
-#[ignore = "needs an idle machine"]
+#[ignore = "needs an idle machine, minutes"]
 async fn three_nodes_killed_together_lose_nothing_in_any_restart_order() {
     // Both scenarios mostly wait, so run them concurrently.
     tokio::join!(check_restart_orders(DiscoveryMode::Static, 2), check_restart_orders(DiscoveryMode::Gossip, 1));

@@ -279,7 +279,7 @@ async fn static_cluster_with_fencing_loses_no_writes_under_kills_and_pauses() {
 }
 
 #[tokio::test]
-#[ignore = "needs an idle machine"]
+#[ignore = "needs an idle machine, minutes"]
 async fn gossip_cluster_with_fencing_loses_no_writes_under_kills_and_pauses() {
     let (dir, sink) = (tempfile::tempdir().unwrap(), Sink::start_with_fencing().await);
     let mut torture = BehindTorture::start("gossiping, fencing origin", sink, true, dir.path()).await;

@@ -144,7 +144,7 @@ async fn hot_hits(node: &Daemon, group: &str) -> u64 {
 }
 
 #[tokio::test]
-#[ignore = "needs an idle machine"]
+#[ignore = "needs an idle machine, minutes"]
 async fn no_stale_reads_without_faults() {
     let ledger = Arc::new(Ledger::start(seed()).await);
     let cluster = Cluster::of(start_three_nodes(&groups(&ledger)).await);
@@ -168,7 +168,7 @@ async fn no_stale_reads_without_faults() {
 }
 
 #[tokio::test]
-#[ignore = "needs an idle machine"]
+#[ignore = "needs an idle machine, minutes"]
 async fn no_stale_reads_when_a_node_pauses_for_three_leases() {
     let ledger = Arc::new(Ledger::start(seed()).await);
     let cluster = Cluster::of(start_three_nodes(&groups(&ledger)).await);
@@ -242,7 +242,7 @@ async fn start_proxied_nodes(groups: &str) -> (Cluster, Vec<Proxy>) {
 
 /// The view doesn't change, because gossip bypasses the proxies.
 #[tokio::test]
-#[ignore = "needs an idle machine"]
+#[ignore = "needs an idle machine, minutes"]
 async fn no_stale_reads_when_links_stall_drop_data_or_break() {
     let ledger = Arc::new(Ledger::start(seed()).await);
     let (cluster, proxies) = start_proxied_nodes(&groups(&ledger)).await;

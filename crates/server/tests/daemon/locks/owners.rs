@@ -168,7 +168,7 @@ async fn with_renewals<T>(node: &Daemon, locks: &mut [AcquiredLock], work: impl 
 }
 
 #[tokio::test]
-#[ignore = "needs an idle machine"]
+#[ignore = "needs an idle machine, minutes"]
 async fn refused_locks_are_reported_until_the_killed_owners_ttl_has_passed() {
     const SHORT_TTL: Duration = Duration::from_secs(10);
     let a = start_first_node("a").await;

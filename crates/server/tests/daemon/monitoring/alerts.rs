@@ -16,9 +16,9 @@ use tokio::{
 
 use super::{
     dashboard, files,
+    installation::{GROUPS, Installation, issue_certificate},
     prometheus::{PATIENCE, Prometheus, QUERY_INTERVAL},
     rule_names, run,
-    watched_cluster::{GROUPS, WatchedCluster, issue_certificate},
     workload::{KeyFaults, Workload, fail_upstream},
 };
 use crate::{
@@ -33,7 +33,7 @@ use crate::{
 #[ignore = "needs promtool, postgres, redis, minutes"]
 async fn each_alert_fires_for_its_fault_alone_and_every_panel_has_data() {
     let began = Instant::now();
-    let mut cluster = WatchedCluster::start().await;
+    let mut cluster = Installation::start().await;
     let clients: Vec<SocketAddr> = cluster.nodes.iter().map(|node| node.client_address).collect();
     let workload = Workload::start(&clients, "first");
     let prometheus = Prometheus::start(&cluster.scrape_targets(), cluster.secrets()).await;
@@ -69,7 +69,7 @@ async fn each_alert_fires_for_its_fault_alone_and_every_panel_has_data() {
 }
 
 /// Causes a different fault in each group and in the proxy. They can overlap, because the alerts name their groups.
-async fn fail_each_group(cluster: &WatchedCluster, workload: &Workload, watch: &mut AlertWatch<'_>) {
+async fn fail_each_group(cluster: &Installation, workload: &Workload, watch: &mut AlertWatch<'_>) {
     cluster.sink.set_mode(SinkMode::Hanging);
     cluster.scarce_origin.hold();
     workload.set_faults(KeyFaults { scan_pages: true, broken_users: true, scan_reports: true });
@@ -107,7 +107,7 @@ async fn fail_each_group(cluster: &WatchedCluster, workload: &Workload, watch: &
 }
 
 /// Causes the faults that an operator or a client brings about.
-async fn misconfigure(cluster: &mut WatchedCluster, watch: &mut AlertWatch<'_>) {
+async fn misconfigure(cluster: &mut Installation, watch: &mut AlertWatch<'_>) {
     assert_eq!(cluster.nodes[0].send(put_key("poison", "x")).await.status, 204);
     issue_certificate(cluster.secrets(), "3d");
     cluster.set_members(2, "ac").await;
@@ -137,7 +137,7 @@ async fn misconfigure(cluster: &mut WatchedCluster, watch: &mut AlertWatch<'_>) 
 }
 
 /// Lets node `c` hang in a drain, then kills and restarts it.
-async fn lose_a_node(cluster: &mut WatchedCluster, watch: &mut AlertWatch<'_>) {
+async fn lose_a_node(cluster: &mut Installation, watch: &mut AlertWatch<'_>) {
     // An upload that never ends holds up the drain. The interim response shows that the node is reading it.
     let mut upload = TcpStream::connect(cluster.nodes[2].client_address).await.unwrap();
     let head = "PUT /v1/groups/g/keys/k HTTP/1.1\r\nHost: localhost\r\nLarder-Timeout-Ms: 60000\r\n\
@@ -158,7 +158,7 @@ async fn lose_a_node(cluster: &mut WatchedCluster, watch: &mut AlertWatch<'_>) {
 }
 
 /// Leaves node `a` with slots whose unflushed writes may be only on the other two, and whose copies are gone.
-async fn remove_two_lost_nodes(cluster: &mut WatchedCluster, watch: &mut AlertWatch<'_>) {
+async fn remove_two_lost_nodes(cluster: &mut Installation, watch: &mut AlertWatch<'_>) {
     // An empty group has nothing to lose.
     for key in 0..32 {
         let put = request(Method::PUT, &format!("/v1/groups/kept/keys/{key}"), &[], "v");
@@ -177,7 +177,7 @@ async fn remove_two_lost_nodes(cluster: &mut WatchedCluster, watch: &mut AlertWa
 }
 
 /// Asserts that Prometheus has counted what the clients sent and the origins received, once the load has stopped.
-async fn assert_counts_agree(cluster: &WatchedCluster, prometheus: &Prometheus, gets: u64) {
+async fn assert_counts_agree(cluster: &Installation, prometheus: &Prometheus, gets: u64) {
     prometheus.wait_for(&format!("sum(larder_gets_total{{group!='site'}}) == {gets}")).await;
     let by_node = |name: &str| format!("sum by (instance, group) (larder_{name}_total)");
     let [all, hits, stale, misses] = ["gets", "hits", "stale_hits", "misses"].map(by_node);
@@ -199,7 +199,7 @@ async fn assert_counts_agree(cluster: &WatchedCluster, prometheus: &Prometheus, 
 }
 
 /// Checks a scrape that has every metric against the manual and Prometheus's linter.
-async fn check_scrape(cluster: &WatchedCluster) {
+async fn check_scrape(cluster: &Installation) {
     let as_text = request(Method::GET, "/metrics", &[("accept", "text/plain")], "");
     let scrape = send_request(cluster.nodes[0].admin_address, as_text).await.unwrap();
     files::assert_scrape_matches_the_docs(scrape.text());
@@ -221,7 +221,7 @@ struct AlertWatch<'a> {
 
 impl AlertWatch<'_> {
     /// Waits until each of `alerts` has fired. They need not overlap: one late scrape makes an alert start over.
-    async fn expect_firing(&mut self, cluster: &WatchedCluster, alerts: &[&str]) {
+    async fn expect_firing(&mut self, cluster: &Installation, alerts: &[&str]) {
         self.caused.extend(alerts.iter().map(ToString::to_string));
         let deadline = Instant::now() + PATIENCE;
         loop {
@@ -237,7 +237,7 @@ impl AlertWatch<'_> {
     }
 
     /// Waits until no alert is pending or firing. From then on, none may fire without a new fault.
-    async fn expect_silence(&mut self, cluster: &WatchedCluster) {
+    async fn expect_silence(&mut self, cluster: &Installation) {
         let deadline = Instant::now() + PATIENCE;
         loop {
             let (active, now) = (self.alerts("ALERTS").await, Instant::now());
@@ -252,7 +252,7 @@ impl AlertWatch<'_> {
     }
 
     /// Returns the alerts that have fired since the last silence, and asserts that each had its fault.
-    async fn check_fired(&self, cluster: &WatchedCluster) -> BTreeSet<String> {
+    async fn check_fired(&self, cluster: &Installation) -> BTreeSet<String> {
         let period_ms = self.silent_at.elapsed().as_millis().max(1);
         let fired = self.alerts(&format!("max_over_time(ALERTS{{alertstate='firing'}}[{period_ms}ms])")).await;
         for alert in fired.difference(&self.caused) {

@@ -4,8 +4,8 @@ mod alerts;
 mod commit;
 mod dashboard;
 mod files;
+mod installation;
 mod prometheus;
-mod watched_cluster;
 mod workload;
 
 use std::{

@@ -1,5 +1,6 @@
 //! Writes through any node are visible at every node.
 
+use futures_util::future::join_all;
 use http::Method;
 use larder_testkit::{
     daemon::Daemon,
@@ -148,7 +149,7 @@ async fn exactly_one_concurrent_put_if_absent_succeeds(transport: TransportKind)
             let (node, key) = (&cluster[writer % 3], &key);
             async move { (writer, put_if(node, key, &writer.to_string(), ("if-none-match", "*")).await.status) }
         });
-        let done = futures_util::future::join_all(writers).await;
+        let done = join_all(writers).await;
         let winners: Vec<usize> = done.iter().filter(|(_, status)| *status == 204).map(|(writer, _)| *writer).collect();
         assert_eq!(winners.len(), 1, "{done:?}");
         assert!(done.iter().all(|(_, status)| [204, 412].contains(status)), "{done:?}");
@@ -188,9 +189,10 @@ async fn keys_without_an_origin_are_unavailable_while_their_owner_is_down(transp
     let key = cluster.key_owned_by(1, "key").await;
     assert_eq!(cluster[0].send(put_key(&key, "v")).await.status, 204);
     cluster[1].kill();
+    // Each request waits for a failover, so those of a round go together.
     for _ in 0..5 {
-        for request in [get_key(&key), put_key(&key, "w"), delete_key(&key)] {
-            let response = cluster[0].send(request).await;
+        let requests = [get_key(&key), put_key(&key, "w"), delete_key(&key)];
+        for response in join_all(requests.map(|request| cluster[0].send(request))).await {
             let (status, slug) = response.problem();
             assert!((status, slug.as_str()) == (503, "owner-unreachable") || slug == "indeterminate", "{response:?}");
         }

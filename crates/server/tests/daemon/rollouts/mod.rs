@@ -81,7 +81,7 @@ rows! {
 }
 
 #[tokio::test]
-#[ignore = "needs an idle machine"]
+#[ignore = "needs an idle machine, minutes"]
 async fn dns_restart() {
     within(ROW_TIME_MAX, "the row", run(Discovery::Dns, Event::Restart)).await;
 }

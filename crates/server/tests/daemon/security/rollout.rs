@@ -127,7 +127,7 @@ async fn use_new_keys(control: &ClientControl, balancer: Balancer, tls: &Client)
 }
 
 #[tokio::test]
-#[ignore = "needs an idle machine"]
+#[ignore = "needs an idle machine, minutes"]
 async fn plain_cluster_moves_to_tls_and_to_new_keys_without_a_failed_request() {
     let old = Authority::new();
     let new = Authority::new();

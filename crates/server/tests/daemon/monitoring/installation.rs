@@ -1,4 +1,4 @@
-//! Three daemons with certificates, fixed addresses and a group for each kind of fault.
+//! What Prometheus watches: three daemons with certificates, and an origin for each kind of fault.
 
 use std::{net::SocketAddr, path::Path, sync::Arc};
 
@@ -19,7 +19,7 @@ use crate::{
 /// The groups, sorted. The first writes behind.
 pub(super) const GROUPS: [&str; 8] = [GROUP, "kept", "pages", "reports", "rows", "sessions", "site", "users"];
 
-pub(super) struct WatchedCluster {
+pub(super) struct Installation {
     pub(super) nodes: Cluster,
     /// The origin of `pages` and `users`.
     pub(super) origin: Origin,
@@ -34,7 +34,7 @@ pub(super) struct WatchedCluster {
     dir: TempDir,
 }
 
-impl WatchedCluster {
+impl Installation {
     pub(super) async fn start() -> Self {
         let (origin, scarce_origin, sink) = (Origin::start().await, Origin::start().await, Sink::start().await);
         let (redis, dir) = (RedisServer::start(), tempfile::tempdir().unwrap());
