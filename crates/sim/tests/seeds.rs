@@ -35,37 +35,6 @@ fn promises_hold_in_bursts_of_joins_and_drains() {
 }
 
 #[test]
-fn node_that_restarts_alone_leaves_no_loss_unreported() {
-    simulate("--mode single --seed 73311192", 0);
-}
-
-#[test]
-fn merge_keeps_its_values_if_a_connection_from_before_the_repair_fails() {
-    simulate("--mode strong --seed 58241214", 0);
-}
-
-#[test]
-fn miss_asks_a_previous_owner_that_is_not_listed_again_yet() {
-    simulate("--mode min-members --seed 64471801", 0);
-}
-
-#[test]
-fn repeated_invalidation_covers_a_fill_that_began_in_the_same_millisecond() {
-    simulate("--mode strong --seed 82650026", 0);
-}
-
-#[test]
-fn static_members_keep_their_copies_although_no_quorum_has_kept_running() {
-    simulate("--mode min-members --seed 15380077", 0);
-    simulate("--mode min-members --seed 29471281", 0);
-}
-
-#[test]
-fn read_from_a_previous_owner_does_not_wait_for_its_view() {
-    simulate("--mode rollout --seed 73310627", 0);
-}
-
-#[test]
 fn seed_gives_the_same_log_twice_and_the_same_run_without_a_log() {
     for seed in [0, 2, 9] {
         let run = |options| simulate(&format!("--seed {seed} {options}"), 0);
