@@ -5,7 +5,7 @@ use std::{sync::Arc, time::Duration};
 use fastrand::Rng;
 use larder::NodeBuilder;
 use larder_core::{
-    Clock, Error, Group, GroupConfig, Loader, Member, MemberState, Members, Node,
+    Clock, Error, Group, GroupConfig, Loader, Member, MemberState, Members, Node, Store,
     testing::{clock::TokioClock, fake_records::FakeRecords, origin::FakeOrigin, table::FakeTable},
 };
 use tokio::{runtime::Handle, sync::watch, time::Instant};
@@ -37,6 +37,7 @@ enum Backing {
     None,
     Loader(Arc<dyn Loader>),
     Through,
+    ThroughTo(Arc<dyn Loader>, Arc<dyn Store>),
     Behind,
 }
 
@@ -118,6 +119,11 @@ impl ClusterBuilder {
     /// Lets the group load from [`Cluster::table`], and write through to it.
     pub fn write_through(self) -> Self {
         Self { backing: Backing::Through, ..self }
+    }
+
+    /// Like [`write_through`](Self::write_through), with an origin of the test's own.
+    pub fn write_through_to(self, origin: Arc<impl Loader + Store + 'static>) -> Self {
+        Self { backing: Backing::ThroughTo(origin.clone(), origin), ..self }
     }
 
     /// Lets the group load from [`Cluster::table`], and write behind. Each node gets an empty journal.
@@ -263,6 +269,11 @@ impl ClusterBuilder {
             }
             Backing::Through => {
                 Box::new(move |node| node.open_group_through("g", config.clone(), table.clone(), table.clone()))
+            }
+            Backing::ThroughTo(loader, store) => {
+                let loader = loader.clone();
+                let store = store.clone();
+                Box::new(move |node| node.open_group_through("g", config.clone(), loader.clone(), store.clone()))
             }
             Backing::Behind => Box::new(move |node| {
                 node.open_group_behind("g", config.clone(), table.clone(), table.clone(), WRITE_DELAY)

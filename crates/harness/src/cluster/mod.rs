@@ -175,6 +175,12 @@ impl Cluster {
         key_where(|key| self.owner(key) == owner)
     }
 
+    /// Returns `count` keys that this node owns.
+    #[must_use]
+    pub fn keys_owned_by(&self, owner: usize, count: usize) -> Vec<String> {
+        (0..100_000).map(|number| format!("k{number}")).filter(|key| self.owner(key) == owner).take(count).collect()
+    }
+
     /// Returns a key with this owner and this stand-in.
     #[must_use]
     pub fn key_on(&self, owner: usize, stand_in: usize) -> String {

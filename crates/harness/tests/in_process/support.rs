@@ -41,6 +41,18 @@ pub(crate) async fn assert_all_return(gets: impl IntoIterator<Item = GetTask>, v
     }
 }
 
+/// Asserts that each of the spawned requests succeeds.
+pub(crate) async fn assert_all_succeed<T>(tasks: impl IntoIterator<Item = tokio::task::JoinHandle<Result<T, Error>>>) {
+    for task in tasks {
+        task.await.unwrap().unwrap();
+    }
+}
+
+/// Returns the keys `k0`, `k1` and so on.
+pub(crate) fn numbered_keys(count: usize) -> Vec<String> {
+    (0..count).map(|number| format!("k{number}")).collect()
+}
+
 /// Returns as many tags as a value can have, of which `name` is the last.
 pub(crate) fn many_tags_ending_in(name: &str) -> TagList {
     let fillers = (1..TagList::LEN_MAX).map(|number| format!("filler:{number}"));
