@@ -57,6 +57,7 @@ pub struct ClusterBuilder {
     consent_logs: usize,
     min_members: usize,
     has_claims: bool,
+    disabled_rule: Option<String>,
     discovery: Discovery,
     zones: Vec<Arc<str>>,
     states: Vec<(usize, MemberState)>,
@@ -82,6 +83,7 @@ impl ClusterBuilder {
             consent_logs: 0,
             min_members: count / 2 + 1,
             has_claims: true,
+            disabled_rule: std::env::var("WITHOUT").ok(),
             discovery: Discovery::Gossip,
             zones: Vec::new(),
             states: Vec::new(),
@@ -162,6 +164,12 @@ impl ClusterBuilder {
         Self { has_claims: false, ..self.without_quorum() }
     }
 
+    /// Switches off a rule of the protocol, to show that it is needed. The environment variable `WITHOUT` does the same.
+    pub fn without_rule(self, rule: &str) -> Self {
+        assert!(larder_core::simulation::rules().any(|name| name == rule), "there is no rule {rule}");
+        Self { disabled_rule: Some(rule.to_owned()), ..self }
+    }
+
     /// Sets the kind of membership, in place of gossip.
     pub fn discovery(self, discovery: Discovery) -> Self {
         Self { discovery, ..self }
@@ -225,7 +233,7 @@ impl ClusterBuilder {
     /// Starts the nodes with their [tasks paused](Cluster::pause_tasks), for a test of how a cluster forms.
     #[must_use]
     pub fn start_paused(mut self) -> Cluster {
-        larder_core::simulation::enter(std::env::var("WITHOUT").ok().as_deref());
+        larder_core::simulation::enter(self.disabled_rule.as_deref());
         if !self.has_own_groups {
             self.open = self.usual_group();
         }

@@ -41,6 +41,7 @@ struct FilterState {
     withheld: Vec<ControlMessage>,
     next_held_reply: Option<(ReplySelector, oneshot::Receiver<Error>)>,
     next_write_delay: Option<Duration>,
+    page_delay: Option<Duration>,
     /// The longest stall in milliseconds, and the source of the stalls.
     stalls: Option<(u64, Rng)>,
     call_count: usize,
@@ -142,6 +143,11 @@ impl MessageFilter {
         sleep(Duration::from_millis(1)).await;
     }
 
+    /// Lets each page of a copy that the node receives, and each request for a page of a move, arrive after `delay`.
+    pub fn delay_pages(&self, delay: Duration) {
+        self.state.lock().page_delay = Some(delay);
+    }
+
     /// Keeps the next selected reply in transit until the returned sender is dropped, or sends an error in its place.
     #[must_use]
     pub fn hold_next_reply(&self, is_selected: ReplySelector) -> oneshot::Sender<Error> {
@@ -193,8 +199,14 @@ impl MessageFilter {
 
     async fn forward(&self, request: ControlMessage) -> Result<ControlReply, Error> {
         let is_fetch = matches!(request.call, ControlCall::Move { op: MoveOp::Fetch(_, PageRequest::Next { .. }), .. });
+        let mut has_values = is_fetch;
         if let ControlCall::Backup { op: BackupOp::Update(update), .. } = &request.call {
             self.count_page(&update.page);
+            has_values = !update.page.entries.is_empty();
+        }
+        let page_delay = self.state.lock().page_delay.filter(|_| has_values);
+        if let Some(delay) = page_delay {
+            sleep(delay).await;
         }
         self.wait_out_stall().await;
         let reply = self.service.control(request).await;

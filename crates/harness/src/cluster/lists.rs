@@ -140,6 +140,7 @@ impl Directory {
             proofs: watch::Sender::new(None),
             proves_on_refresh: AtomicBool::new(false),
             suspects: Mutex::default(),
+            announcement_delay: Mutex::default(),
         });
         self.memberships.lock().push(Arc::downgrade(&membership));
         membership
@@ -188,6 +189,7 @@ pub struct TestMembership {
     proofs: watch::Sender<Option<Proof>>,
     proves_on_refresh: AtomicBool,
     suspects: Mutex<Vec<Arc<str>>>,
+    announcement_delay: Mutex<Option<Duration>>,
 }
 
 impl TestMembership {
@@ -224,6 +226,11 @@ impl TestMembership {
         self.proves_on_refresh.store(true, Relaxed);
     }
 
+    /// Lets each of the node's announcements take this long, as with a slow registry.
+    pub fn delay_announcements(&self, delay: Duration) {
+        *self.announcement_delay.lock() = Some(delay);
+    }
+
     /// Returns the members that the node has reported as gone, in order.
     #[must_use]
     pub fn suspects(&self) -> Vec<Arc<str>> {
@@ -237,8 +244,14 @@ impl Membership for TestMembership {
     }
 
     fn announce(&self, state: MemberState) -> BoxFuture<'_, Result<(), Error>> {
-        self.directory.edit_lists(self.index, |member| Some(Member { state, ..member.clone() }));
-        Box::pin(ready(Ok(())))
+        let delay = *self.announcement_delay.lock();
+        Box::pin(async move {
+            if let Some(delay) = delay {
+                tokio::time::sleep(delay).await;
+            }
+            self.directory.edit_lists(self.index, |member| Some(Member { state, ..member.clone() }));
+            Ok(())
+        })
     }
 
     fn leave(&self) -> BoxFuture<'_, ()> {
