@@ -13,8 +13,10 @@ impl Cluster {
     pub fn crash(&self, index: usize) {
         self.hosts[index].kill();
         let node = &self.nodes[index];
-        let groups = Vec::from_iter(node.groups().iter().map(|group| group.name().clone()));
-        node.close_groups(&groups).expect("the groups close");
+        for group in node.groups() {
+            // A group with unflushed writes stays open, but no peer reaches it any more.
+            let _is_closed = node.close_groups(std::slice::from_ref(group.name()));
+        }
     }
 
     /// Kills a node together with its host, so that its peers can't tell a crash from a split.
