@@ -65,7 +65,7 @@ pub struct ClusterBuilder {
     latency: Duration,
     is_first_start: bool,
     /// The clock of all nodes.
-    clock: Arc<dyn Clock>,
+    pub(super) clock: Arc<dyn Clock>,
     configure: Box<ConfigureNode>,
     has_own_groups: bool,
     pub(super) open: Box<OpenGroup>,

@@ -4,6 +4,7 @@
 //! zone, and its current run unless the list names one.
 
 use std::{
+    collections::BTreeMap,
     future::ready,
     sync::{
         Arc, Weak,
@@ -13,7 +14,12 @@ use std::{
 };
 
 use futures_util::future::BoxFuture;
-use larder_core::{Error, Member, MemberState, Members, Membership, Node, Proof};
+use larder::internal::SimulatedHost;
+use larder_core::{
+    Error, Member, MemberState, Members, Membership, Node, NodeIdentity, Proof,
+    roll_call::{RollCall, RollEntry},
+};
+use larder_peer::grpc::GrpcTransport;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
@@ -92,6 +98,31 @@ impl Cluster {
         }
     }
 
+    /// Tells a node of its own new state, and each other node after a `delay` of its own. `None` means that it has left.
+    pub fn announce_late(&self, index: usize, state: Option<MemberState>, mut delay: impl FnMut() -> Duration) {
+        let number = self.directory.last_rank.fetch_add(1, Relaxed) + 1;
+        for (other, host) in self.hosts.iter().enumerate() {
+            let membership = host.membership.clone();
+            let delay = if other == index { Duration::ZERO } else { delay() };
+            tokio::spawn(async move {
+                tokio::time::sleep(delay).await;
+                membership.hear(index, number, state);
+            });
+        }
+    }
+
+    /// Returns a roll call (W6) for which the node's list stands for DNS. The node answers its peers' calls with it.
+    #[must_use]
+    pub fn begin_roll_call(&self, index: usize) -> Arc<dyn Membership> {
+        let host = &self.hosts[index];
+        let me = self.directory.member(index);
+        let identity = NodeIdentity::new(me.name, me.incarnation, self.settings.clock.clone());
+        let transport = GrpcTransport::new().simulated(host.dialer());
+        let roll_call = Arc::new(RollCall::new(host.membership.clone(), identity, transport));
+        *host.membership.roll_call.lock() = Arc::downgrade(&roll_call);
+        roll_call
+    }
+
     /// Returns what a node's latest run takes its lists from.
     #[must_use]
     pub fn membership(&self, index: usize) -> &TestMembership {
@@ -140,6 +171,8 @@ impl Directory {
             proofs: watch::Sender::new(None),
             proves_on_refresh: AtomicBool::new(false),
             suspects: Mutex::default(),
+            heard: Mutex::default(),
+            roll_call: Mutex::default(),
             announcement_delay: Mutex::default(),
         });
         self.memberships.lock().push(Arc::downgrade(&membership));
@@ -189,6 +222,9 @@ pub struct TestMembership {
     proofs: watch::Sender<Option<Proof>>,
     proves_on_refresh: AtomicBool,
     suspects: Mutex<Vec<Arc<str>>>,
+    /// The number of the latest [announcement](Cluster::announce_late) of each node.
+    heard: Mutex<BTreeMap<usize, u64>>,
+    roll_call: Mutex<Weak<RollCall>>,
     announcement_delay: Mutex<Option<Duration>>,
 }
 
@@ -206,6 +242,17 @@ impl TestMembership {
             node.change_view(view.clone()).expect("the node accepts the list");
         }
         self.members.send_replace(view);
+    }
+
+    /// Applies an announcement, unless a later one has overtaken it.
+    fn hear(&self, index: usize, number: u64, state: Option<MemberState>) {
+        let mut heard = self.heard.lock();
+        if heard.get(&index).is_none_or(|latest| *latest < number) {
+            heard.insert(index, number);
+            let others = without(&self.members.borrow(), index);
+            let member = state.map(|state| Member { state, ..self.directory.member(index) });
+            self.show(list_of(others.iter().cloned().chain(member)));
+        }
     }
 
     /// Like [`Cluster::change_views`], but the node adopts the list only when its task gets to it.
@@ -273,6 +320,10 @@ impl Membership for TestMembership {
 
     fn authority(&self) -> Option<watch::Receiver<Option<Proof>>> {
         (self.directory.discovery == Discovery::Registry).then(|| self.proofs.subscribe())
+    }
+
+    fn exchange_roll(&self, entries: Vec<RollEntry>) -> Option<Vec<RollEntry>> {
+        self.roll_call.lock().upgrade()?.exchange_roll(entries)
     }
 
     fn is_fixed(&self) -> bool {
