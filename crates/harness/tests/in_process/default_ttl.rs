@@ -1,8 +1,6 @@
 //! The ttl that values get by default, and how far an origin may change the ttl that a group states.
 
-use futures_util::future::BoxFuture;
-use larder_core::{LoadError, LoadRequest, Loaded, Reuse, group::Fill};
-use tokio::time::sleep;
+use larder_core::{Reuse, group::Fill};
 
 use crate::*;
 
@@ -16,15 +14,15 @@ fn exact(ttl: Option<Duration>, never_expires: bool) -> GroupConfig {
 #[tokio::test(start_paused = true)]
 async fn loaded_written_and_filled_values_get_five_minutes_unless_the_group_says_never() {
     for (never_expires, expected) in [(false, Some(5 * MINUTE)), (true, None)] {
-        let (config, table) = (exact(None, never_expires), FakeTable::new());
-        table.set("loaded", "v");
-        let cluster = Cluster::of(2).write_through().table(&table).config(&config).start().await;
+        let config = exact(None, never_expires);
+        let cluster = Cluster::of(2).write_through().config(&config).start().await;
+        cluster.table.set("loaded", "v");
         cluster.put(cluster.stand_in("written"), "written", "v").await.unwrap();
         for key in ["loaded", "written"] {
             assert_eq!(cluster.get(cluster.stand_in(key), key).await.unwrap().ttl_left, expected, "{key}");
         }
 
-        let plain = Cluster::start(1, &config, FakeOrigin::new(1), None);
+        let plain = Cluster::of(1).config(&config).start().await;
         let Fill::Ticket(ticket) = plain.groups[0].get_or_ticket("filled", TIMEOUT, TIMEOUT).await.unwrap() else {
             panic!("the key is cached");
         };
@@ -38,7 +36,7 @@ async fn put_or_edit_without_an_origin_gets_no_ttl() {
     let cluster = Cluster::of(1).start().await;
     cluster.put(0, "put", "v").await.unwrap();
     cluster.groups[0].increment(&larder_core::Key::new("edited").unwrap(), 1, None, TIMEOUT).await.unwrap();
-    sleep(HOUR).await;
+    advance(HOUR).await;
     cluster.assert_read(0..1, "put", "v").await;
     cluster.assert_read(0..1, "edited", "1").await;
 }
@@ -46,13 +44,10 @@ async fn put_or_edit_without_an_origin_gets_no_ttl() {
 #[tokio::test(start_paused = true)]
 async fn entries_that_arrive_without_a_ttl_get_one_only_if_they_can_be_loaded_again() {
     for has_origin in [true, false] {
-        let origin = FakeOrigin::new(1);
-        let cluster = Cluster::with_groups(&FakeNetwork::with_claims(), 2, origin.clone(), |node| {
-            let loader = has_origin.then(|| Arc::new(origin.clone()) as Arc<dyn Loader>);
-            node.open_group("g", exact(None, &**node.name() == "n0"), loader)
-        });
-        let keys = Vec::from_iter((0..400).map(|number| format!("k{number}")).filter(|key| cluster.owner(key) == 1));
-        let cluster = start_with_joiner(cluster).await;
+        let loader = has_origin.then(|| Arc::new(FakeOrigin::new(1)) as Arc<dyn Loader>);
+        let open = move |node: &Node| node.open_group("g", exact(None, &**node.name() == "n0"), loader.clone());
+        let cluster = Cluster::of(2).joining(1).groups(open).start().await;
+        let keys = placement_among(2).keys_owned_by(1, 200);
         for key in &keys {
             if !has_origin {
                 cluster.put(0, key, "v").await.unwrap();
@@ -60,7 +55,7 @@ async fn entries_that_arrive_without_a_ttl_get_one_only_if_they_can_be_loaded_ag
             assert_eq!(cluster.get(0, key).await.unwrap().ttl_left, None);
         }
         cluster.settle_with_states(&[]).await;
-        sleep(MINUTE / 60).await;
+        sleep(SECOND).await;
         let entries = keys.iter().filter_map(|key| cluster.groups[1].get_now(key.as_bytes()));
         let minutes = entries.map(|entry| entry.ttl_left.map(|left| left.as_secs() / 60));
         let expected = if has_origin { Vec::from_iter((0..5).map(Some)) } else { vec![None] };
@@ -93,7 +88,7 @@ async fn origins_lifetime_replaces_the_default_but_only_shortens_a_stated_ttl() 
         assert_eq!(answer.ttl_left, Some(expected), "{stated:?}");
     }
     let config = exact(None, false);
-    for (origins, expected) in [(HOUR, config.negative_ttl), (MINUTE / 60, MINUTE / 60)] {
+    for (origins, expected) in [(HOUR, config.negative_ttl), (SECOND, SECOND)] {
         assert_eq!(answer_of(Loaded::nothing().with_ttl(origins), &config).await.ttl_left, Some(expected));
     }
 }

@@ -2,10 +2,7 @@
 
 use bytes::Bytes;
 use futures_util::FutureExt;
-use larder_core::{
-    ErrorKind,
-    internal::{BatchOwner, Draft, EditOrder, EditOutcome, LocalEdit},
-};
+use larder_core::internal::{BatchOwner, Draft, EditOrder, EditOutcome, LocalEdit};
 
 use crate::*;
 
@@ -33,7 +30,7 @@ impl LocalEdit for Replace<'_> {
 
     fn apply(&mut self, draft: &mut Draft) -> Result<(), Error> {
         // This moves the clock in its first poll.
-        tokio::time::advance(self.run_time).now_or_never();
+        advance(self.run_time).now_or_never();
         draft.put(self.value.into());
         Ok(())
     }
@@ -51,7 +48,8 @@ pub(crate) async fn edit_at_owner(
     order: EditOrder,
     timeout: Duration,
 ) -> Vec<PlainOutcome<Bytes>> {
-    let Some(BatchOwner::Peer(owner)) = group.edits().batch_owner(edits[0].0.as_bytes()) else { panic!("the key is local") };
+    let owner = group.edits().batch_owner(edits[0].0.as_bytes());
+    let Some(BatchOwner::Peer(owner)) = owner else { panic!("the key is local") };
     let edits = edits.iter().map(|(key, steps)| (key.as_bytes(), |buffer: &mut Vec<u8>| buffer.extend(*steps)));
     group.edits().edit_at_peer((&owner, editor), edits, order, timeout).await.into_iter().map(to_plain).collect()
 }

@@ -1,43 +1,29 @@
 //! Hot keys and the miss-ratio curve.
 
-use std::{
-    future::ready,
-    sync::{
-        Arc,
-        atomic::{AtomicU64, Ordering},
-    },
-    time::Duration,
-};
-
-use futures_util::future::BoxFuture;
+use larder::untyped::loader_fn;
 use larder_bench::Zipf;
 use larder_core::{
-    GroupConfig, LoadError, LoadRequest, Loaded, Loader, Moment, Value, Version,
+    Key, Moment,
     group::HOT_KEYS_MAX,
-    store::{MemoryStore, Meta, Policy, StoreConfig, Tier},
+    store::{MemoryStore, Meta, Policy, StoreConfig},
 };
-use tokio::time::advance;
 
-use crate::{Cluster, TIMEOUT, slot};
+use crate::*;
 
-/// An origin that counts its loads. Values have 20 to 400 bytes, depending on the key.
-#[derive(Default)]
-struct CountingOrigin(AtomicU64);
-
-impl Loader for CountingOrigin {
-    fn load(&self, request: LoadRequest) -> BoxFuture<'_, Result<Loaded, LoadError>> {
-        self.0.fetch_add(1, Ordering::Relaxed);
-        Box::pin(ready(Ok(Loaded::value(value_of(request.key.as_bytes())))))
-    }
-}
-
+/// Returns 20 to 400 bytes, depending on the key.
 fn value_of(key: &[u8]) -> Value {
     Value::from(vec![0; 20 + key.iter().fold(0, |sum, byte| (sum * 31 + usize::from(*byte)) % 381)])
 }
 
-fn counting_cluster(nodes: usize, config: &GroupConfig) -> (Cluster, Arc<CountingOrigin>) {
-    let origin = Arc::new(CountingOrigin::default());
-    (Cluster::of(nodes).loader(origin.clone()).config(config).start().await, origin)
+/// Starts a cluster, and returns the count of its loads.
+async fn counting_cluster(nodes: usize, config: &GroupConfig) -> (Cluster, Arc<AtomicUsize>) {
+    let loads = Arc::new(AtomicUsize::new(0));
+    let counter = loads.clone();
+    let loader = loader_fn(move |key: Key| {
+        counter.fetch_add(1, Relaxed);
+        async move { Ok::<_, Error>(Some(value_of(key.as_bytes()))) }
+    });
+    (Cluster::of(nodes).loader(Arc::new(loader)).config(config).start().await, loads)
 }
 
 fn hit_ratios(cluster: &Cluster) -> Vec<f64> {
@@ -48,7 +34,7 @@ fn hit_ratios(cluster: &Cluster) -> Vec<f64> {
 
 #[tokio::test(start_paused = true)]
 async fn hot_keys_show_the_rates_of_each_nodes_own_callers_and_fade() {
-    let (cluster, _) = counting_cluster(2, &GroupConfig::default());
+    let (cluster, _) = counting_cluster(2, &GroupConfig::default()).await;
     // For 40 s, 2,000 gets a second in a strict rotation, which would fool a sample of every n-th get.
     for round in 0..10_000 {
         for key in ["a", "b", "a", "c", "a", "b", "a", &format!("cold{}", round % 2_000)] {
@@ -64,7 +50,7 @@ async fn hot_keys_show_the_rates_of_each_nodes_own_callers_and_fade() {
     assert!(cluster.groups[0].hot_keys(usize::MAX).len() <= HOT_KEYS_MAX);
     assert_eq!(cluster.groups[1].hot_keys(3), [], "requests from peers don't count");
 
-    advance(Duration::from_secs(3_600)).await;
+    advance(3_600 * SECOND).await;
     assert_eq!(cluster.groups[0].hot_keys(3), []);
     cluster.get(0, "once").await.unwrap();
     let hot = cluster.groups[0].hot_keys(3);
@@ -73,7 +59,7 @@ async fn hot_keys_show_the_rates_of_each_nodes_own_callers_and_fade() {
 
 #[tokio::test(start_paused = true)]
 async fn key_that_is_read_once_in_a_busy_group_is_not_hot() {
-    let (cluster, _) = counting_cluster(1, &GroupConfig::default());
+    let (cluster, _) = counting_cluster(1, &GroupConfig::default()).await;
     for number in 0..2_000 {
         cluster.get(0, &format!("once{number}")).await.unwrap();
     }
@@ -86,14 +72,14 @@ async fn predicted_and_real(config: &GroupConfig, zipf: &Zipf, gets: usize) -> (
     let (mut predicted, mut real) = (Vec::new(), Vec::new());
     for halves in [1, 2, 4, 8] {
         let config = GroupConfig { capacity_bytes: config.capacity_bytes * halves / 2, ..config.clone() };
-        let ((cluster, origin), mut rng) = (counting_cluster(1, &config), fastrand::Rng::with_seed(5));
+        let ((cluster, loads), mut rng) = (counting_cluster(1, &config).await, fastrand::Rng::with_seed(5));
         for index in 0..gets {
             cluster.get(0, &format!("user:{}", zipf.rank(&mut rng))).await.unwrap();
             if index % 1_000 == 0 {
                 advance(Duration::from_millis(10)).await;
             }
         }
-        real.push(1.0 - origin.0.load(Ordering::Relaxed) as f64 / gets as f64);
+        real.push(1.0 - loads.load(Relaxed) as f64 / gets as f64);
         if halves == 2 {
             predicted = hit_ratios(&cluster);
         }
@@ -106,7 +92,8 @@ async fn merged_curve_predicts_real_stores_of_other_capacities() {
     // The smallest miniature then holds 30 entries. With 10, one sample of the keys in nine misses the bound below.
     const CAPACITY: u64 = 1_200_000;
     const GETS: usize = 60_000;
-    let (cluster, origin) = counting_cluster(2, &GroupConfig { capacity_bytes: CAPACITY, ..GroupConfig::default() });
+    let (cluster, loads) =
+        counting_cluster(2, &GroupConfig { capacity_bytes: CAPACITY, ..GroupConfig::default() }).await;
     // Each store stands for both nodes.
     let store = |halves| MemoryStore::new(StoreConfig { capacity_bytes: CAPACITY * halves, ..StoreConfig::default() });
     let (stores, mut real) = ([1, 2, 4, 8].map(store), [0.0; 4]);
@@ -123,7 +110,7 @@ async fn merged_curve_predicts_real_stores_of_other_capacities() {
             }
         }
     }
-    let (predicted, measured) = (hit_ratios(&cluster), 1.0 - origin.0.load(Ordering::Relaxed) as f64 / GETS as f64);
+    let (predicted, measured) = (hit_ratios(&cluster), 1.0 - loads.load(Relaxed) as f64 / GETS as f64);
     assert!(real[3] - real[0] > 0.2, "capacity must matter in this load: {real:?}");
     assert!((predicted[1] - measured).abs() < 0.001, "{predicted:?} against {measured}");
     assert!(predicted.iter().zip(&real).all(|(a, b)| (a - b).abs() < 0.04), "{predicted:?} against {real:?}");
@@ -133,7 +120,7 @@ async fn merged_curve_predicts_real_stores_of_other_capacities() {
 #[tokio::test(start_paused = true)]
 #[ignore = "run by the command in docs/internals/testing.md, in an optimized build"]
 async fn curve_error_by_load() {
-    let five_seconds = Some(Duration::from_secs(5));
+    let five_seconds = Some(5 * SECOND);
     for (policy, exponent, mebibytes, ttl) in [
         (Policy::S3Fifo, 0.7, 8, None),
         (Policy::S3Fifo, 1.0, 8, None),
@@ -151,8 +138,8 @@ async fn curve_error_by_load() {
 #[tokio::test(start_paused = true)]
 async fn curve_promises_nothing_for_misses_that_memory_would_not_prevent() {
     for cause in ["none", "expiry", "keys", "group"] {
-        let config = GroupConfig { capacity_bytes: 200_000, ttl: Some(Duration::from_secs(2)), ..Default::default() };
-        let (cluster, _) = counting_cluster(1, &config);
+        let config = GroupConfig { capacity_bytes: 200_000, ttl: Some(2 * SECOND), ..Default::default() };
+        let (cluster, _) = counting_cluster(1, &config).await;
         // A loop over three times the capacity.
         for _ in 0..3 {
             for key in (0..1_500).map(|key| format!("k{key}")) {

@@ -1,25 +1,11 @@
 //! How long values and their versions live, on the owner and through other nodes.
 
-use std::{sync::Arc, time::Duration};
-
-use futures_util::future::{BoxFuture, join_all};
-use larder_core::{
-    Error, ErrorKind, GroupConfig, LoadError, LoadRequest, Loaded, Loader, Outcome, Reuse, Value,
-    peer::Condition,
-    store::Tier,
-    testing::{fake_peer::FakeNetwork, origin::FakeOrigin, table::FakeTable},
-};
+use larder_core::Reuse;
 use parking_lot::Mutex;
-use tokio::time::sleep;
 
-use crate::{Cluster, TIMEOUT, text};
+use crate::*;
 
-const SECOND: Duration = Duration::from_secs(1);
 const HOUR: Duration = Duration::from_secs(3_600);
-
-fn with_ttl(ttl: Duration) -> GroupConfig {
-    GroupConfig { ttl: Some(ttl), ttl_jitter: 0.0, ..GroupConfig::default() }
-}
 
 /// Gives every key the same answer.
 struct FixedOrigin(Mutex<Result<Loaded, Error>>);
@@ -34,7 +20,7 @@ impl Loader for FixedOrigin {
     }
 }
 
-fn node_before(answer: Result<Loaded, Error>, config: &GroupConfig) -> (Cluster, Arc<FixedOrigin>) {
+async fn node_before(answer: Result<Loaded, Error>, config: &GroupConfig) -> (Cluster, Arc<FixedOrigin>) {
     let origin = Arc::new(FixedOrigin(Mutex::new(answer)));
     (Cluster::of(1).loader(origin.clone()).config(config).start().await, origin)
 }
@@ -42,14 +28,13 @@ fn node_before(answer: Result<Loaded, Error>, config: &GroupConfig) -> (Cluster,
 #[tokio::test(start_paused = true)]
 async fn copies_report_the_ttl_of_the_value_and_end_with_their_lease() {
     for ttl in [None, Some(HOUR)] {
-        let config = GroupConfig { ttl, never_expires: true, ..with_ttl(HOUR) };
-        let cluster = Cluster::of(4).joining(3).loading().config(&config).start().await;
-        sleep(SECOND).await;
+        let config = GroupConfig { ttl, never_expires: true, ..with_exact_ttl(HOUR) };
+        let cluster = Cluster::of(3).loading().config(&config).start().await;
         let far = cluster.third_node("k");
         make_hot(&cluster, "k", &[far]).await;
         let copy = cluster.get(far, "k").await.unwrap();
         assert_eq!((copy.outcome, copy.ttl_left), (Outcome::Hit(Tier::Hot), ttl));
-        cluster.block(cluster.owner("k"));
+        cluster.power_off(cluster.owner("k"));
         for loads in [2, 3] {
             sleep(SECOND).await;
             assert_eq!(cluster.get(far, "k").await.unwrap().ttl_left, ttl);
@@ -60,9 +45,10 @@ async fn copies_report_the_ttl_of_the_value_and_end_with_their_lease() {
 
 #[tokio::test(start_paused = true)]
 async fn expiry_at_the_origin_shortens_the_ttl_and_the_stale_windows() {
-    let config = GroupConfig { stale_while_revalidate: HOUR, stale_if_error: HOUR, ..with_ttl(5 * SECOND) };
+    let config = GroupConfig { stale_while_revalidate: HOUR, stale_if_error: HOUR, ..with_exact_ttl(5 * SECOND) };
     for (expiry, ttl) in [(2 * SECOND, 2 * SECOND), (9 * SECOND, 5 * SECOND)] {
-        let (cluster, origin) = node_before(Ok(Loaded::value(Value::from("v").with_expiry(Some(expiry)))), &config);
+        let (cluster, origin) =
+            node_before(Ok(Loaded::value(Value::from("v").with_expiry(Some(expiry)))), &config).await;
         assert_eq!(cluster.get(0, "k").await.unwrap().ttl_left, Some(ttl));
         *origin.0.lock() = Err(Error::origin("down"));
         sleep(expiry).await;
@@ -72,10 +58,8 @@ async fn expiry_at_the_origin_shortens_the_ttl_and_the_stale_windows() {
 
 #[tokio::test(start_paused = true)]
 async fn zero_negative_ttl_outranks_the_origins_lifetime() {
-    let (cluster, origin) = node_before(
-        Ok(Loaded::nothing().with_ttl(HOUR)),
-        &GroupConfig { negative_ttl: Duration::ZERO, ..GroupConfig::default() },
-    );
+    let config = GroupConfig { negative_ttl: Duration::ZERO, ..GroupConfig::default() };
+    let (cluster, origin) = node_before(Ok(Loaded::nothing().with_ttl(HOUR)), &config).await;
     assert_eq!(cluster.get(0, "k").await.unwrap().value, None);
     *origin.0.lock() = Ok(Loaded::value("v"));
     assert_eq!(text(&cluster.get(0, "k").await.unwrap()), "v");
@@ -87,8 +71,8 @@ async fn only_an_explicit_negative_ttl_limits_the_origins_lifetime() {
     for (negative_ttl, is_marked, expected) in
         [(default, false, HOUR), (default, true, default), (SECOND, false, SECOND), (2 * HOUR, true, HOUR)]
     {
-        let config = GroupConfig { negative_ttl, ..with_ttl(SECOND) };
-        let (cluster, _) = node_before(Ok(Loaded::nothing().with_ttl(HOUR)), &config);
+        let config = GroupConfig { negative_ttl, ..with_exact_ttl(SECOND) };
+        let (cluster, _) = node_before(Ok(Loaded::nothing().with_ttl(HOUR)), &config).await;
         let group = &cluster.groups[0];
         group.parts().update_config(|it| it.is_negative_ttl_set = is_marked).unwrap();
         // Replacing the public settings keeps the others.
@@ -100,7 +84,7 @@ async fn only_an_explicit_negative_ttl_limits_the_origins_lifetime() {
 #[tokio::test(start_paused = true)]
 async fn origins_stale_window_covers_its_failures_but_not_a_withdrawn_key() {
     let value = Value::from("v").with_reuse(Reuse { stale_if_error: Some(HOUR), ..Reuse::default() });
-    let (cluster, origin) = node_before(Ok(Loaded::value(value)), &with_ttl(SECOND));
+    let (cluster, origin) = node_before(Ok(Loaded::value(value)), &with_exact_ttl(SECOND)).await;
     cluster.get(0, "k").await.unwrap();
     for (error, is_served) in
         [(Error::origin(503), true), (Error::origin(451).withdrawing_key(), false), (Error::origin(503), false)]
@@ -113,11 +97,10 @@ async fn origins_stale_window_covers_its_failures_but_not_a_withdrawn_key() {
 
 #[tokio::test(start_paused = true)]
 async fn expired_value_keeps_its_version_only_while_it_is_unchanged() {
-    let table = FakeTable::new();
-    table.set("k", "fig");
-    let cluster = Cluster::of(1).write_through().table(&table).config(&with_ttl(SECOND)).start().await;
+    let cluster = Cluster::of(1).write_through().config(&with_exact_ttl(SECOND)).start().await;
+    cluster.table.set("k", "fig");
     let expire = async || {
-        sleep(HOUR).await;
+        advance(HOUR).await;
         cluster.groups[0].parts().sweep(usize::MAX);
     };
     let version = async || cluster.get(0, "k").await.unwrap().version.unwrap();
@@ -129,20 +112,20 @@ async fn expired_value_keeps_its_version_only_while_it_is_unchanged() {
     expire().await;
     let second = put_if(first).await.unwrap().unwrap();
     expire().await;
-    table.set("k", "fig");
+    cluster.table.set("k", "fig");
     assert_eq!(put_if(second).await.unwrap_err().kind(), ErrorKind::VersionMismatch);
     let third = version().await;
     assert!(third > second);
     expire().await;
-    cluster.groups[0].delete("k", Condition::Always, TIMEOUT).await.unwrap();
-    table.set("k", "fig");
+    cluster.delete(0, "k").await.unwrap();
+    cluster.table.set("k", "fig");
     assert!(version().await > third);
 }
 
 #[tokio::test(start_paused = true)]
 async fn every_node_serves_the_stale_value_while_the_origin_hangs() {
-    let cluster =
-        Cluster::with_origin(3, &GroupConfig { stale_if_error: HOUR, ..with_ttl(SECOND) }, FakeOrigin::new(1));
+    let config = GroupConfig { stale_if_error: HOUR, ..with_exact_ttl(SECOND) };
+    let cluster = Cluster::of(3).loading().config(&config).start().await;
     cluster.get(0, "k").await.unwrap();
     sleep(2 * SECOND).await;
     cluster.origin.close_gate();

@@ -1,31 +1,28 @@
 //! Changing the configuration of a running group.
 
-use std::time::Duration;
+use larder_core::store::Policy;
 
-use larder_core::{GroupConfig, Outcome, store::Policy, testing::origin::FakeOrigin};
-use tokio::time::advance;
-
-use crate::{Cluster, run_ready_tasks};
+use crate::*;
 
 fn config() -> GroupConfig {
-    GroupConfig { ttl: Some(Duration::from_secs(10)), ttl_jitter: 0.0, ..GroupConfig::default() }
+    with_exact_ttl(10 * SECOND)
 }
 
 #[tokio::test(start_paused = true)]
 async fn new_ttl_applies_only_to_later_loads() {
     let cluster = Cluster::of(1).loading().config(&config()).start().await;
     cluster.get(0, "before").await.unwrap();
-    cluster.groups[0].set_config(GroupConfig { ttl: Some(Duration::from_secs(60)), ..config() }).unwrap();
-    assert_eq!(cluster.groups[0].config().ttl, Some(Duration::from_secs(60)));
-    assert_eq!(cluster.get(0, "after").await.unwrap().ttl_left, Some(Duration::from_secs(60)));
-    assert_eq!(cluster.get(0, "before").await.unwrap().ttl_left, Some(Duration::from_secs(10)));
+    cluster.groups[0].set_config(with_exact_ttl(60 * SECOND)).unwrap();
+    assert_eq!(cluster.groups[0].config().ttl, Some(60 * SECOND));
+    assert_eq!(cluster.get(0, "after").await.unwrap().ttl_left, Some(60 * SECOND));
+    assert_eq!(cluster.get(0, "before").await.unwrap().ttl_left, Some(10 * SECOND));
 }
 
 #[tokio::test(start_paused = true)]
 async fn refresh_ahead_can_be_toggled_at_runtime() {
     let cluster = Cluster::of(1).loading().config(&config()).start().await;
     cluster.get(0, "k").await.unwrap();
-    advance(Duration::from_secs(9)).await;
+    advance(9 * SECOND).await;
     for (refresh_ahead, loads) in [(0.0, 1), (0.8, 2), (0.0, 2)] {
         cluster.groups[0].set_config(GroupConfig { refresh_ahead, ..config() }).unwrap();
         assert!(matches!(cluster.get(0, "k").await.unwrap().outcome, Outcome::Hit(_)));
@@ -37,8 +34,8 @@ async fn refresh_ahead_can_be_toggled_at_runtime() {
 
 #[tokio::test(start_paused = true)]
 async fn origin_concurrency_can_be_changed_at_runtime() {
-    let cluster = Cluster::with_origin(2, &GroupConfig { origin_concurrency: 2, ..config() }, FakeOrigin::new(1));
-    let keys: Vec<String> = (0..40).map(|key| format!("k{key}")).filter(|key| cluster.owner(key) == 0).collect();
+    let cluster = Cluster::of(2).loading().config(&GroupConfig { origin_concurrency: 2, ..config() }).start().await;
+    let keys = cluster.keys_owned_by(0, 20);
     cluster.origin.close_gate();
     let gets: Vec<_> = keys.iter().map(|key| cluster.spawn_get(0, key)).collect();
     run_ready_tasks().await;
@@ -53,9 +50,7 @@ async fn origin_concurrency_can_be_changed_at_runtime() {
     run_ready_tasks().await;
     assert_eq!(cluster.groups[0].origin().in_flight(), 1);
     cluster.origin.let_through(keys.len());
-    for get in gets {
-        get.await.unwrap().unwrap();
-    }
+    assert_all_succeed(gets).await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -65,7 +60,7 @@ async fn changing_an_immutable_setting_rejects_the_whole_update() {
     for (wrong, named) in [
         (GroupConfig { policy: Policy::Lru, ..longer.clone() }, "policy"),
         (GroupConfig { hot_lease: Duration::ZERO, ..longer.clone() }, "hot_lease"),
-        (GroupConfig { hard_timeout: Duration::from_secs(1), ..longer.clone() }, "hard_timeout"),
+        (GroupConfig { hard_timeout: SECOND, ..longer.clone() }, "hard_timeout"),
         (GroupConfig { value_len_max: 0, ..longer }, "max_value"),
     ] {
         let error = cluster.groups[0].set_config(wrong).unwrap_err();

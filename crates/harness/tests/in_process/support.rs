@@ -1,10 +1,18 @@
 //! The imports and helpers that most tests need.
 
-pub(crate) use std::{ops::Range, sync::Arc, time::Duration};
+pub(crate) use std::{
+    ops::Range,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed},
+    },
+    time::Duration,
+};
 
+pub(crate) use futures_util::future::{BoxFuture, join_all};
 pub(crate) use larder_core::{
-    Answer, Clock, Error, ErrorKind, Group, GroupConfig, Loader, Member, MemberState, Members, Node, Outcome, Value,
-    Version,
+    Answer, Clock, Error, ErrorKind, Group, GroupConfig, LoadError, LoadRequest, Loaded, Loader, Member, MemberState,
+    Members, Node, Outcome, Value, Version,
     claim::ControlCall,
     peer::Condition,
     placement::Slot,
@@ -32,6 +40,26 @@ pub(crate) async fn make_hot(cluster: &Cluster, key: &str, indexes: &[usize]) {
         }
         assert!(is_hot(&cluster.get(*index, key).await.unwrap()), "{key} should be hot on node {index}");
     }
+}
+
+/// Closes the origin's gate, and returns a get whose load waits there.
+pub(crate) async fn get_at_gate(cluster: &Cluster, index: usize, key: &str) -> GetTask {
+    crowd_at_gate(cluster, &[index], 1, key).await.remove(0)
+}
+
+/// Like [`get_at_gate`], for `count` gets that take turns among the given nodes.
+pub(crate) async fn crowd_at_gate(cluster: &Cluster, indexes: &[usize], count: usize, key: &str) -> Vec<GetTask> {
+    let requests = cluster.origin.requests();
+    cluster.origin.close_gate();
+    let gets = indexes.iter().cycle().take(count).map(|index| cluster.spawn_get(*index, key)).collect();
+    cluster.origin.wait_for_requests(requests + 1).await;
+    run_ready_tasks().await;
+    gets
+}
+
+/// Returns the settings of a group whose values live for exactly `ttl`.
+pub(crate) fn with_exact_ttl(ttl: Duration) -> GroupConfig {
+    GroupConfig { ttl: Some(ttl), ttl_jitter: 0.0, ..GroupConfig::default() }
 }
 
 /// Asserts that each of the spawned gets returns `value`.

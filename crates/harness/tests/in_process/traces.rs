@@ -1,30 +1,27 @@
 //! Spans, as an application receives them.
 
-use std::{cell::RefCell, collections::HashSet, iter::from_fn, sync::Arc, time::Duration};
+use std::{collections::HashSet, iter::from_fn, sync::mpsc};
 
 use larder_core::{
-    GroupConfig,
-    testing::{
-        fake_peer::FakeNetwork,
-        origin::{FakeOrigin, FakeOriginMode},
-    },
+    testing::origin::FakeOriginMode,
     trace::{QUEUED_SPANS_MAX, Span, SpanQueue, TraceConfig, TraceContext},
 };
 
 use crate::{
-    Cluster, TIMEOUT,
     edit_batches::{Replace, replace_here},
-    run_ready_tasks,
+    *,
 };
 
-/// Starts a cluster whose origin takes batches, and returns each node's spans.
-fn traced_cluster(count: usize, config: TraceConfig) -> (Cluster, Vec<SpanQueue>) {
-    let (origin, queues) = (FakeOrigin::new(16), RefCell::new(Vec::new()));
-    let cluster = Cluster::with_groups(&FakeNetwork::default(), count, origin.clone(), |node| {
-        queues.borrow_mut().push(node.start_tracing(config)?);
+/// Starts a cluster whose origin takes batches, and returns each node's spans. The group `plain` has no origin.
+async fn traced_cluster(count: usize, config: TraceConfig) -> (Cluster, Vec<SpanQueue>) {
+    let origin = FakeOrigin::new(16);
+    let (sender, queues) = mpsc::channel();
+    let nodes = Cluster::of(count).origin(origin.clone()).groups(move |node| {
+        sender.send(node.start_tracing(config)?).unwrap();
+        node.open_group("plain", GroupConfig { hot_lease: Duration::ZERO, ..GroupConfig::default() }, None)?;
         node.open_group("g", GroupConfig::default(), Some(Arc::new(origin.clone())))
     });
-    (cluster, queues.into_inner())
+    (nodes.start().await, queues.try_iter().collect())
 }
 
 fn everything() -> TraceConfig {
@@ -41,17 +38,13 @@ fn named<'a>(spans: &'a [Span], name: &str) -> Vec<&'a Span> {
 
 #[tokio::test(start_paused = true)]
 async fn waiters_link_to_the_flight_that_served_them() {
-    let (cluster, mut queues) = traced_cluster(2, everything());
+    let (cluster, mut queues) = traced_cluster(2, everything()).await;
     let owner = cluster.owner("k");
-    cluster.origin.close_gate();
-    let leader = cluster.spawn_get(owner, "k");
-    cluster.origin.wait_for_requests(1).await;
+    let leader = get_at_gate(&cluster, owner, "k").await;
     let waiters = [cluster.spawn_get(owner, "k"), cluster.spawn_get(1 - owner, "k")];
     run_ready_tasks().await;
     cluster.origin.let_through(1);
-    for get in waiters.into_iter().chain([leader]) {
-        get.await.unwrap().unwrap();
-    }
+    assert_all_succeed(waiters.into_iter().chain([leader])).await;
     let spans = drain(&mut queues[owner]);
     let [flight] = named(&spans, "larder.flight")[..] else { panic!("{spans:#?}") };
     let mut linked: Vec<&Span> = spans.iter().filter(|span| span.links == [flight.context]).collect();
@@ -62,7 +55,7 @@ async fn waiters_link_to_the_flight_that_served_them() {
 
 #[tokio::test(start_paused = true)]
 async fn traced_misses_still_share_one_origin_request() {
-    let (cluster, mut queues) = traced_cluster(1, everything());
+    let (cluster, mut queues) = traced_cluster(1, everything()).await;
     cluster.groups[0].get_many(&["a", "b", "c"], TIMEOUT).await.unwrap();
     assert_eq!(cluster.origin.requests(), 1);
     let spans = drain(&mut queues[0]);
@@ -76,7 +69,7 @@ async fn traced_misses_still_share_one_origin_request() {
 
 #[tokio::test(start_paused = true)]
 async fn waiter_has_no_link_to_an_unsampled_flight() {
-    let (cluster, mut queues) = traced_cluster(1, everything());
+    let (cluster, mut queues) = traced_cluster(1, everything()).await;
     let unsampled = TraceContext::new(7, 8, false).unwrap().scope(cluster.get(0, "k"));
     tokio::try_join!(biased; unsampled, cluster.get(0, "k")).unwrap();
     let [get] = &drain(&mut queues[0])[..] else { panic!("only the waiter is recorded") };
@@ -85,7 +78,7 @@ async fn waiter_has_no_link_to_an_unsampled_flight() {
 
 #[tokio::test(start_paused = true)]
 async fn ratio_samples_only_the_requests_without_a_parent() {
-    let (cluster, mut queues) = traced_cluster(1, TraceConfig::default().sample_ratio(0.25));
+    let (cluster, mut queues) = traced_cluster(1, TraceConfig::default().sample_ratio(0.25)).await;
     cluster.get(0, "k").await.unwrap();
     drain(&mut queues[0]);
     for (parent, expected) in [(None, 400..600), (Some(true), 2_000..2_001), (Some(false), 0..1)] {
@@ -107,7 +100,7 @@ async fn ratio_samples_only_the_requests_without_a_parent() {
 
 #[tokio::test(start_paused = true)]
 async fn full_queue_drops_spans_and_counts_them() {
-    let (cluster, mut queues) = traced_cluster(1, everything());
+    let (cluster, mut queues) = traced_cluster(1, everything()).await;
     // The miss has three spans.
     for _ in 0..QUEUED_SPANS_MAX + 5 {
         cluster.get(0, "k").await.unwrap();
@@ -118,7 +111,7 @@ async fn full_queue_drops_spans_and_counts_them() {
 
 #[tokio::test(start_paused = true)]
 async fn failed_load_fails_its_flight() {
-    let (cluster, mut queues) = traced_cluster(1, everything());
+    let (cluster, mut queues) = traced_cluster(1, everything()).await;
     cluster.origin.set_mode(FakeOriginMode::Failing);
     cluster.get(0, "k").await.unwrap_err();
     assert!(named(&drain(&mut queues[0]), "larder.flight")[0].error.is_some());
@@ -126,10 +119,8 @@ async fn failed_load_fails_its_flight() {
 
 #[tokio::test(start_paused = true)]
 async fn cancelled_get_still_ends_its_span() {
-    let (cluster, mut queues) = traced_cluster(1, everything());
-    cluster.origin.close_gate();
-    let get = cluster.spawn_get(0, "k");
-    cluster.origin.wait_for_requests(1).await;
+    let (cluster, mut queues) = traced_cluster(1, everything()).await;
+    let get = get_at_gate(&cluster, 0, "k").await;
     get.abort();
     let span = queues[0].next().await.unwrap();
     assert_eq!((span.name, span.attribute("larder.cancelled")), ("larder.get", Some(&true.into())));
@@ -144,15 +135,13 @@ async fn tracing_cannot_start_after_a_group_has_opened() {
 #[tokio::test(start_paused = true)]
 async fn batch_of_a_traced_node_runs_in_place_with_a_span_for_each_sampled_edit() {
     for (sample_ratio, span_count) in [(0.0, 0), (1.0, 1)] {
-        let queues = RefCell::new(Vec::new());
-        let cluster = Cluster::with_groups(&FakeNetwork::default(), 2, FakeOrigin::new(1), |node| {
-            queues.borrow_mut().push(node.start_tracing(TraceConfig::default().sample_ratio(sample_ratio))?);
-            node.open_group("g", GroupConfig { hot_lease: Duration::ZERO, ..GroupConfig::default() }, None)
-        });
-        let (own, other) = (cluster.key_owned_by(0), cluster.key_owned_by(1));
-        let mut edits = [Replace::new(&own, "v"), Replace::new(&other, "v")];
-        assert_eq!(replace_here(&cluster.groups[0], &mut edits).await, [Some(Ok(())), None]);
-        let spans = drain(&mut queues.borrow_mut()[0]);
+        let (cluster, mut queues) = traced_cluster(2, TraceConfig::default().sample_ratio(sample_ratio)).await;
+        let node = &cluster.nodes[0];
+        let key_of = |owner: &str| key_where(|key| node.place("plain", key.as_bytes()).owner == Some(owner.into()));
+        let keys = ["n0", "n1"].map(key_of);
+        let mut edits = keys.each_ref().map(|key| Replace::new(key, "v"));
+        assert_eq!(replace_here(&node.group("plain").unwrap(), &mut edits).await, [Some(Ok(())), None]);
+        let spans = drain(&mut queues[0]);
         assert_eq!((spans.len(), named(&spans, "larder.write").len()), (span_count, span_count), "{spans:#?}");
     }
 }

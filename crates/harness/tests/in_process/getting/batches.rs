@@ -1,32 +1,35 @@
 //! Tests of `get_many` with keys of other nodes, whose requests have no flights.
 
-use futures_util::future::BoxFuture;
-use larder_core::{LoadError, LoadRequest, Loaded, group::GET_MANY_VALUES_LEN_MAX, internal::Gathered};
-use tokio::{task::JoinHandle, time::Instant};
+use futures_util::{FutureExt, future::try_join_all};
+use larder_core::{group::GET_MANY_VALUES_LEN_MAX, internal::Gathered};
 
-use super::leases::{cluster_without_origin, is_hot, make_hot};
 use crate::*;
 
-pub(super) fn spawn_batch(cluster: &Cluster, index: usize, key: &str) -> JoinHandle<Result<Answer, Error>> {
+pub(super) fn spawn_batch(cluster: &Cluster, index: usize, key: &str) -> GetTask {
     let (group, keys) = (cluster.groups[index].clone(), [key.to_owned()]);
     tokio::spawn(async move { group.get_many(&keys, TIMEOUT).await?.remove(0) })
 }
 
-fn requests_at_owner(cluster: &Cluster, key: &str) -> u64 {
+pub(super) fn assert_loaded(keys: &[String], answers: Vec<Result<Answer, Error>>) {
+    let values = Vec::from_iter(answers.into_iter().map(|answer| text(&answer.unwrap()).to_owned()));
+    assert_eq!(values, Vec::from_iter(keys.iter().map(|key| format!("{key}=0"))));
+}
+
+pub(super) fn requests_at_owner(cluster: &Cluster, key: &str) -> u64 {
     cluster.groups[cluster.owner(key)].stats().server_requests.of(Protocol::Grpc).sum()
 }
 
 #[tokio::test(start_paused = true)]
 async fn batch_keeps_a_hot_copy_unless_it_was_revoked_in_transit() {
-    let cluster = cluster_without_origin().await;
+    let cluster = Cluster::of(3).start().await;
     let key = cluster.key_owned_by(0);
     cluster.put(0, &key, "old").await.unwrap();
     make_hot(&cluster, &key, &[2]).await;
-    cluster.network.hold_responses("n0");
+    cluster.filter(0).hold_responses();
     let early = spawn_batch(&cluster, 1, &key);
     run_ready_tasks().await;
     cluster.put(0, &key, "new").await.unwrap();
-    cluster.network.release_responses("n0");
+    cluster.filter(0).release_responses();
     assert_eq!(text(&early.await.unwrap().unwrap()), "old", "the get started before the write");
     assert_eq!(text(&spawn_batch(&cluster, 1, &key).await.unwrap().unwrap()), "new");
     assert!(is_hot(&cluster.get(1, &key).await.unwrap()));
@@ -46,39 +49,32 @@ async fn crowd_of_batches_shares_its_requests() {
 #[tokio::test(start_paused = true)]
 async fn batch_turns_to_stand_ins_and_keeps_the_order_of_its_keys() {
     let cluster = Cluster::of(3).loading().start().await;
-    cluster.block(1);
+    cluster.power_off(1);
     let keys: Vec<String> = (0..60).map(|number| format!("k{}", number % 50)).collect();
     let start = Instant::now();
     let answers = cluster.groups[0].get_many(&keys, TIMEOUT).await.unwrap();
     assert!(start.elapsed() < TIMEOUT);
-    assert_eq!(answers.len(), keys.len());
-    for (key, answer) in keys.iter().zip(answers) {
-        assert_eq!(text(&answer.unwrap()), format!("{key}=0"));
-    }
+    assert_loaded(&keys, answers);
 }
 
 #[tokio::test(start_paused = true)]
 async fn cancelled_batch_sends_nothing() {
     let cluster = Cluster::of(2).loading().start().await;
-    let owner = cluster.owner("k");
-    cluster.hold(owner);
-    let batch = spawn_batch(&cluster, 1 - owner, "k");
-    run_ready_tasks().await;
-    batch.abort();
-    assert!(batch.await.unwrap_err().is_cancelled());
-    cluster.release(owner);
+    let group = &cluster.groups[cluster.stand_in("k")];
+    // One poll queues the request, which the link's task has yet to send.
+    assert!(group.get_many(&["k"], TIMEOUT).now_or_never().is_none());
     run_ready_tasks().await;
     assert_eq!(requests_at_owner(&cluster, "k"), 0);
 }
 
 #[tokio::test(start_paused = true)]
 async fn local_and_remote_keys_share_one_soft_timeout() {
-    let (ttl, soft_timeout) = (Duration::from_secs(5), Duration::from_millis(200));
+    let (ttl, soft_timeout) = (5 * SECOND, Duration::from_millis(200));
     let config = GroupConfig { ttl: Some(ttl), soft_timeout, stale_if_error: 10 * ttl, ..GroupConfig::default() };
     let cluster = Cluster::of(2).loading().config(&config).start().await;
     let keys = [cluster.key_owned_by(0), cluster.key_owned_by(1)];
     cluster.groups[0].get_many(&keys, TIMEOUT).await.unwrap();
-    tokio::time::sleep(2 * ttl).await;
+    sleep(2 * ttl).await;
     cluster.origin.close_gate();
     let start = Instant::now();
     let answers = cluster.groups[0].get_many(&keys, TIMEOUT).await.unwrap();
@@ -89,12 +85,12 @@ async fn local_and_remote_keys_share_one_soft_timeout() {
 #[tokio::test(start_paused = true)]
 async fn gathered_values_ask_for_room_as_they_arrive_and_wait_for_no_slow_key_without_it() {
     const LEN: usize = 100_000;
-    let cluster = cluster_without_origin().await;
+    let cluster = Cluster::of(3).start().await;
     let keys = [0, 1, 2].map(|owner| cluster.key_owned_by(owner));
     for key in &keys {
         cluster.put(0, key, &"x".repeat(LEN)).await.unwrap();
     }
-    cluster.network.hold_responses("n2");
+    cluster.filter(2).hold_responses();
     let (mut reservations, start) = (Vec::new(), Instant::now());
     let reserve = |len| {
         reservations.push(len);
@@ -113,23 +109,18 @@ async fn gathered_values_beyond_the_limit_of_a_response_become_errors() {
     cluster.put(0, "large", &"x".repeat(large)).await.unwrap();
     cluster.put(0, "small", "x").await.unwrap();
     let keys = [&["large"; 9][..], &["small"]].concat();
-    let Ok(Gathered::Answers(answers)) = cluster.groups[0].reads().gather_answers(&keys, TIMEOUT, "full", |_| true).await
-    else {
-        panic!("there is room");
-    };
-    let errors =
-        answers.iter().enumerate().filter_map(|(index, answer)| Some((index, answer.as_ref().err()?.message())));
+    let gathered = cluster.groups[0].reads().gather_answers(&keys, TIMEOUT, "full", |_| true).await;
+    let Ok(Gathered::Answers(answers)) = gathered else { panic!("there is room") };
+    let errors = answers.iter().enumerate().filter_map(|(at, answer)| Some((at, answer.as_ref().err()?.message())));
     assert_eq!(Vec::from_iter(errors), [(8, "full")]);
 }
 
 #[tokio::test(start_paused = true)]
 async fn stand_in_loads_the_keys_of_a_silent_owner_in_batches() {
-    let cluster = Cluster::of(2).origin(FakeOrigin::new(500)).start().await;
+    let cluster = Cluster::of(3).joining(2).origin(FakeOrigin::new(500)).start().await;
     cluster.hold(1);
-    let keys: Vec<String> = (0..300).map(|number| format!("k{number}")).collect();
-    for (key, answer) in keys.iter().zip(cluster.groups[0].get_many(&keys, TIMEOUT).await.unwrap()) {
-        assert_eq!(text(&answer.unwrap()), format!("{key}=0"));
-    }
+    let keys = numbered_keys(300);
+    assert_loaded(&keys, cluster.groups[0].get_many(&keys, TIMEOUT).await.unwrap());
     // One is for the node's own keys. As the stand-in, it sends the first key ahead of the others.
     assert_eq!(cluster.origin.requests(), 3);
 }
@@ -137,8 +128,8 @@ async fn stand_in_loads_the_keys_of_a_silent_owner_in_batches() {
 #[tokio::test(start_paused = true)]
 async fn lone_load_of_a_stand_in_waits_for_no_others() {
     let elapsed = async |batch_len_max| {
-        let cluster = Cluster::of(2).origin(FakeOrigin::new(batch_len_max)).start().await;
-        cluster.block(1);
+        let cluster = Cluster::of(3).joining(2).origin(FakeOrigin::new(batch_len_max)).start().await;
+        cluster.power_off(1);
         let start = Instant::now();
         cluster.get(0, &cluster.key_owned_by(1)).await.unwrap();
         start.elapsed()
@@ -151,46 +142,11 @@ async fn misses_of_different_callers_share_a_request_while_the_origin_is_busy() 
     let cluster = Cluster::of(1).origin(FakeOrigin::new(100)).start().await;
     cluster.origin.close_gate();
     let start = Instant::now();
-    let gets = Vec::from_iter((0..202).map(|number| cluster.spawn_get(0, &format!("k{number}"))));
+    let keys = numbered_keys(202);
+    let gets = Vec::from_iter(keys.iter().map(|key| cluster.spawn_get(0, key)));
     cluster.origin.wait_for_requests(4).await;
     assert!(start.elapsed() <= Duration::from_millis(1), "{:?}", start.elapsed());
     cluster.origin.let_through(4);
-    for (number, get) in gets.into_iter().enumerate() {
-        assert_eq!(text(&get.await.unwrap().unwrap()), format!("k{number}=0"));
-    }
+    assert_loaded(&keys, try_join_all(gets).await.unwrap());
     assert_eq!(cluster.origin.requests(), 4);
-}
-
-/// Takes 10 ms for any number of keys, and two seconds if one of them is `slow`.
-struct SlowRow;
-
-impl Loader for SlowRow {
-    fn load(&self, request: LoadRequest) -> BoxFuture<'_, Result<Loaded, LoadError>> {
-        Box::pin(async move { self.load_many(vec![request]).await?.remove(0) })
-    }
-
-    fn batch_len_max(&self) -> usize {
-        100
-    }
-
-    fn load_many(
-        &self,
-        requests: Vec<LoadRequest>,
-    ) -> BoxFuture<'_, Result<Vec<Result<Loaded, LoadError>>, LoadError>> {
-        Box::pin(async move {
-            let is_slow = requests.iter().any(|request| request.key.as_bytes() == b"slow");
-            tokio::time::sleep(Duration::from_millis(if is_slow { 2_000 } else { 10 })).await;
-            Ok(requests.iter().map(|_| Ok(Loaded::value("v"))).collect())
-        })
-    }
-}
-
-#[tokio::test(start_paused = true)]
-async fn slow_row_does_not_hold_up_the_callers_that_share_its_request() {
-    let cluster = Cluster::of(1).loader(Arc::new(SlowRow)).start().await;
-    let spawn_gets = |prefix: &str| Vec::from_iter((0..20).map(|it| cluster.spawn_get(0, &format!("{prefix}{it}"))));
-    let (start, before, slow, after) = (Instant::now(), spawn_gets("a"), cluster.spawn_get(0, "slow"), spawn_gets("b"));
-    assert_all_return(before.into_iter().chain(after), "v").await;
-    assert!(start.elapsed() < Duration::from_millis(200), "{:?}", start.elapsed());
-    assert_all_return([slow], "v").await;
 }

@@ -1,24 +1,8 @@
 //! An origin that fails promptly for some keys is not down, and one that fails for all keys is.
 
-use std::{
-    sync::{
-        Arc,
-        atomic::{AtomicUsize, Ordering::Relaxed},
-    },
-    time::Duration,
-};
+use larder_core::{Key, Store, Update, UpdateError};
 
-use futures_util::future::BoxFuture;
-use larder_core::{
-    ErrorKind, GroupConfig, Key, LoadError, LoadRequest, Loaded, Loader, Store, Update, UpdateError,
-    peer::Condition,
-    testing::{fake_peer::FakeNetwork, origin::FakeOrigin},
-};
-use tokio::time::sleep;
-
-use crate::{Cluster, TIMEOUT};
-
-const SECOND: Duration = Duration::from_secs(1);
+use crate::*;
 
 /// Fails the loads and writes of keys that contain an `x`, after `latency`.
 #[derive(Default)]
@@ -54,13 +38,10 @@ impl Store for PartlyBrokenOrigin {
     }
 }
 
-fn start(nodes: usize, latency: Duration) -> (Cluster, Arc<PartlyBrokenOrigin>) {
+async fn start(nodes: usize, latency: Duration) -> (Cluster, Arc<PartlyBrokenOrigin>) {
     let origin = Arc::new(PartlyBrokenOrigin { latency, ..PartlyBrokenOrigin::default() });
     let config = GroupConfig { hard_timeout: 3 * SECOND, ..GroupConfig::default() };
-    let cluster = Cluster::with_groups(&FakeNetwork::default(), nodes, FakeOrigin::new(1), |node| {
-        node.open_group_through("g", config.clone(), origin.clone(), origin.clone())
-    });
-    (cluster, origin)
+    (Cluster::of(nodes).write_through_to(origin.clone()).config(&config).start().await, origin)
 }
 
 /// Gets each of `keys` at `per_second`, without waiting for the answers.
@@ -72,9 +53,21 @@ async fn request(cluster: &Cluster, per_second: u32, keys: impl Iterator<Item = 
 }
 
 #[tokio::test(start_paused = true)]
+async fn an_error_of_one_key_does_not_make_others_fail() {
+    let (cluster, _) = start(1, Duration::ZERO).await;
+    for round in 0..20 {
+        for _ in 0..20 {
+            cluster.get(0, "x").await.unwrap_err();
+            sleep(Duration::from_millis(10)).await;
+        }
+        cluster.get(0, &format!("good{round}")).await.unwrap();
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn working_keys_are_loaded_among_many_more_that_look_alike_and_fail() {
     for distinct_keys in [10, usize::MAX] {
-        let (cluster, _) = start(1, Duration::ZERO);
+        let (cluster, _) = start(1, Duration::ZERO).await;
         for round in 0..10 {
             let numbers = (40 * round..40 * (round + 1)).map(|number| number % distinct_keys);
             request(&cluster, 10, numbers.map(|number| format!("{number}x"))).await;
@@ -85,7 +78,7 @@ async fn working_keys_are_loaded_among_many_more_that_look_alike_and_fail() {
 
 #[tokio::test(start_paused = true)]
 async fn broken_paths_back_off_without_the_others_however_often_they_are_requested() {
-    let (cluster, origin) = start(2, Duration::ZERO);
+    let (cluster, origin) = start(2, Duration::ZERO).await;
     for round in 0..4 {
         let broken = |number: usize| format!("app/{}/{round}-{number}", ["export", "index"][number % 2]);
         request(&cluster, 200, (0..400).map(broken)).await;
@@ -111,7 +104,7 @@ async fn broken_paths_back_off_without_the_others_however_often_they_are_request
 
 #[tokio::test(start_paused = true)]
 async fn failing_writes_hold_back_neither_other_writes_nor_loads() {
-    let (cluster, _) = start(1, Duration::ZERO);
+    let (cluster, _) = start(1, Duration::ZERO).await;
     for number in 0..200 {
         cluster.put(0, &format!("{number}x"), "v").await.unwrap_err();
         sleep(SECOND / 50).await;
@@ -127,16 +120,12 @@ async fn origin_that_fails_or_hangs_for_all_new_keys_gets_only_probes() {
     // The latency of a failure, and the seconds after which the origin is considered down.
     for (latency, seconds) in [(Duration::ZERO, 2), (2 * SECOND, 5), (3_600 * SECOND, 7)] {
         for key in [&spread as &dyn Fn(u32) -> String, &in_paths] {
-            let (cluster, origin) = start(1, latency);
+            let (cluster, origin) = start(1, latency).await;
             request(&cluster, 100, (0..100 * seconds).map(key)).await;
             let before = origin.requests.load(Relaxed);
             request(&cluster, 100, (1_000..2_000).map(key)).await;
             let requests = origin.requests.load(Relaxed) - before;
-            assert!(
-                (1..=20).contains(&requests),
-                "{requests} requests in ten seconds, with {latency:?} for {}",
-                key(0)
-            );
+            assert!((1..=20).contains(&requests), "{requests} requests in ten seconds: {latency:?}, {}", key(0));
             if !latency.is_zero() {
                 assert!(cluster.get(0, "unlike the others").await.is_err(), "{latency:?}");
             }

@@ -1,25 +1,21 @@
 //! Tests that a failing caller, loader or node does not affect other requests.
 
-use std::time::Duration;
-
+use futures_util::{FutureExt, StreamExt, stream::FuturesUnordered};
 use larder_core::{
-    ErrorKind, GroupConfig, Outcome,
-    stats::Source,
-    testing::origin::{FakeOrigin, FakeOriginMode},
+    Key,
+    peer::{ReceivedGet, ReceiverRole},
+    stats::{LoadErrorKind, Source},
+    testing::origin::FakeOriginMode,
 };
 
-use futures_util::{StreamExt, stream::FuturesUnordered};
-
-use crate::{Cluster, TIMEOUT, assert_all_return, run_ready_tasks, text};
+use crate::*;
 
 #[tokio::test(start_paused = true)]
 async fn cancelled_caller_does_not_affect_other_waiters() {
     let cluster = Cluster::of(3).loading().start().await;
     for index in 0..3 {
         let key = format!("k{index}");
-        cluster.origin.close_gate();
-        let first = cluster.spawn_get(index, &key);
-        cluster.origin.wait_for_requests(index + 1).await;
+        let first = get_at_gate(&cluster, index, &key).await;
         let second = cluster.spawn_get(index, &key);
         run_ready_tasks().await;
         first.abort();
@@ -47,10 +43,7 @@ async fn loader_panic_is_an_origin_error_and_the_key_recovers() {
 async fn origin_error_costs_one_request_per_flight() {
     let cluster = Cluster::of(3).loading().start().await;
     cluster.origin.set_mode(FakeOriginMode::Failing);
-    cluster.origin.close_gate();
-    let gets: Vec<_> = (0..300).map(|caller| cluster.spawn_get(caller % 3, "k")).collect();
-    cluster.origin.wait_for_requests(1).await;
-    run_ready_tasks().await;
+    let gets = crowd_at_gate(&cluster, &[0, 1, 2], 300, "k").await;
     // Requests queued behind each node's first two flights are sent after those fail.
     cluster.origin.let_through(100);
     for get in gets {
@@ -58,10 +51,7 @@ async fn origin_error_costs_one_request_per_flight() {
         assert_eq!((error.kind(), error.message()), (ErrorKind::Origin, "injected origin failure"));
     }
     let owner = &cluster.groups[cluster.owner("k")];
-    assert_eq!(
-        cluster.origin.requests() as u64,
-        owner.stats().load_errors.of(larder_core::stats::LoadErrorKind::Origin).sum()
-    );
+    assert_eq!(cluster.origin.requests() as u64, owner.stats().load_errors.of(LoadErrorKind::Origin).sum());
     assert!(cluster.origin.requests() <= 3, "{} requests", cluster.origin.requests());
 }
 
@@ -71,7 +61,7 @@ async fn not_found_is_cached_for_negative_ttl() {
     let owner = cluster.owner("missing");
     assert_eq!(cluster.get(cluster.third_node("missing"), "missing").await.unwrap().value, None);
     assert!(matches!(cluster.get(owner, "missing").await.unwrap().outcome, Outcome::Hit(_)));
-    tokio::time::advance(Duration::from_secs(6)).await;
+    sleep(6 * SECOND).await;
     cluster.get(owner, "missing").await.unwrap();
     assert_eq!(cluster.origin.loads("missing"), 2);
 }
@@ -80,13 +70,9 @@ async fn not_found_is_cached_for_negative_ttl() {
 #[tokio::test(start_paused = true)]
 async fn owner_crash_during_a_load_costs_one_extra_load() {
     let cluster = Cluster::of(3).loading().start().await;
-    let owner = cluster.owner("k");
-    cluster.origin.close_gate();
-    let others: Vec<usize> = (0..3).filter(|index| *index != owner).collect();
-    let gets: Vec<_> = (0..200).map(|caller| cluster.spawn_get(others[caller % 2], "k")).collect();
-    cluster.origin.wait_for_requests(1).await;
-    run_ready_tasks().await;
-    cluster.block(owner);
+    let [owner, others @ ..] = cluster.roles("k");
+    let gets = crowd_at_gate(&cluster, &others, 200, "k").await;
+    cluster.crash(owner);
     cluster.origin.wait_for_requests(2).await;
     run_ready_tasks().await;
     cluster.origin.let_through(2);
@@ -105,14 +91,14 @@ async fn stand_in_caches_for_hot_lease_and_only_for_stand_in_requests() {
         cluster.get(stand_in, "k").await.unwrap();
     }
     assert_eq!(cluster.origin.loads("k"), 1);
-    tokio::time::advance(Duration::from_millis(1001)).await;
+    sleep(Duration::from_millis(1001)).await;
     cluster.get(third, "k").await.unwrap();
     assert_eq!(cluster.origin.loads("k"), 2);
 
     // Once the owner is back, it serves the key again.
     cluster.origin.change("k");
     cluster.reconnect(owner);
-    tokio::time::advance(Duration::from_secs(10)).await;
+    sleep(10 * SECOND).await;
     assert_eq!(text(&cluster.get(stand_in, "k").await.unwrap()), "k=1");
 }
 
@@ -120,48 +106,38 @@ async fn stand_in_caches_for_hot_lease_and_only_for_stand_in_requests() {
 #[tokio::test(start_paused = true)]
 async fn stand_in_load_older_than_hot_lease_cannot_be_joined() {
     let cluster = Cluster::of(3).loading().start().await;
-    let (stand_in, third) = (cluster.stand_in("k"), cluster.third_node("k"));
-    cluster.block(cluster.owner("k"));
-    // Compute the stand-in tables now. In the background they would not be ready in time.
-    cluster.nodes.iter().for_each(|node| drop(node.place("g", b"k")));
-    cluster.origin.close_gate();
-    let first = cluster.spawn_get(third, "k");
-    cluster.origin.wait_for_requests(1).await;
+    let [owner, stand_in, third] = cluster.roles("k");
+    cluster.block(owner);
+    let first = get_at_gate(&cluster, third, "k").await;
     let joined = cluster.spawn_get(stand_in, "k");
-    run_ready_tasks().await;
-    tokio::time::advance(Duration::from_millis(1001)).await;
-    run_ready_tasks().await;
+    sleep(Duration::from_millis(1001)).await;
     assert_eq!(cluster.origin.requests(), 1, "a get within the lease joins the load");
     let later = cluster.spawn_get(stand_in, "k");
-    tokio::time::timeout(TIMEOUT, cluster.origin.wait_for_requests(2)).await.unwrap();
+    timeout(TIMEOUT, cluster.origin.wait_for_requests(2)).await.unwrap();
     cluster.origin.let_through(2);
     assert_all_return([first, joined, later], "k=0").await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn node_loads_locally_if_owner_and_stand_in_are_unreachable() {
-    let cluster = Cluster::of(3).loading().start().await;
-    cluster.block(cluster.owner("k"));
-    cluster.block(cluster.stand_in("k"));
-    assert_eq!(text(&cluster.get(cluster.third_node("k"), "k").await.unwrap()), "k=0");
+    for nodes in [Cluster::of(5), Cluster::of(3).without_quorum()] {
+        let cluster = nodes.loading().start().await;
+        let [owner, stand_in, third] = cluster.roles("k");
+        cluster.power_off(owner);
+        cluster.power_off(stand_in);
+        assert_eq!(cluster.read(third, "k").await, some("k=0"));
+    }
 }
 
 /// A stand-in that can reach the owner is the only node allowed to forward a peer's request (G3).
 #[tokio::test(start_paused = true)]
 async fn stand_in_forwards_the_request_if_it_can_reach_the_owner() {
     let cluster = Cluster::of(3).loading().start().await;
-    let (owner, stand_in) = (cluster.owner("k"), cluster.stand_in("k"));
-    let key = larder_core::Key::new("k").unwrap();
-    let deadline = tokio::time::Instant::now() + TIMEOUT;
-    let service = cluster.nodes[stand_in].service(larder_core::stats::Protocol::Grpc);
-    let request = larder_core::peer::ReceivedGet {
-        asker: None,
-        group: "g".into(),
-        key,
-        asked_as: larder_core::peer::ReceiverRole::StandIn,
-        deadline,
-    };
-    service.serve_get(request).await.unwrap();
+    let [owner, stand_in, _] = cluster.roles("k");
+    let key = Key::new("k").unwrap();
+    let deadline = Instant::now() + TIMEOUT;
+    let request = ReceivedGet { asker: None, group: "g".into(), key, asked_as: ReceiverRole::StandIn, deadline };
+    cluster.nodes[stand_in].service(Protocol::Grpc).serve_get(request).await.unwrap();
     assert_eq!(cluster.groups[owner].store_stats().main.items, 1);
     assert_eq!(cluster.groups[stand_in].store_stats().items(), 0);
 }
@@ -169,17 +145,17 @@ async fn stand_in_forwards_the_request_if_it_can_reach_the_owner() {
 #[tokio::test(start_paused = true)]
 async fn unresponsive_owner_times_out_within_three_seconds_and_is_then_skipped() {
     let cluster = Cluster::of(3).loading().start().await;
-    let (owner, third) = (cluster.owner("k"), cluster.third_node("k"));
+    let [owner, _, third] = cluster.roles("k");
     // The owner accepts requests and probes but never responds.
     cluster.hold(owner);
     for _ in 0..3 {
-        let start = tokio::time::Instant::now();
+        let start = Instant::now();
         assert_eq!(text(&cluster.get(third, "k").await.unwrap()), "k=0");
         assert!(start.elapsed() <= Duration::from_secs(3), "{:?}", start.elapsed());
     }
     // From now on, only one caller at a time probes the owner.
-    let keys: Vec<String> = (0..100).map(|n| format!("k{n}")).filter(|key| cluster.owner(key) == owner).collect();
-    let start = tokio::time::Instant::now();
+    let keys = cluster.keys_owned_by(owner, 30);
+    let start = Instant::now();
     let mut gets: FuturesUnordered<_> = keys.iter().map(|key| cluster.get(third, key)).collect();
     for _ in 0..keys.len() - 2 {
         gets.next().await.unwrap().unwrap();
@@ -190,10 +166,8 @@ async fn unresponsive_owner_times_out_within_three_seconds_and_is_then_skipped()
 #[tokio::test(start_paused = true)]
 async fn slow_load_does_not_fail_over_while_the_owner_is_alive() {
     let cluster = Cluster::of(3).loading().start().await;
-    cluster.origin.close_gate();
-    let get = cluster.spawn_get(cluster.third_node("k"), "k");
-    cluster.origin.wait_for_requests(1).await;
-    tokio::time::sleep(Duration::from_millis(4500)).await;
+    let get = get_at_gate(&cluster, cluster.third_node("k"), "k").await;
+    sleep(Duration::from_millis(4500)).await;
     cluster.origin.let_through(1);
     assert_eq!(text(&get.await.unwrap().unwrap()), "k=0");
     assert_eq!(cluster.origin.loads("k"), 1);
@@ -201,17 +175,14 @@ async fn slow_load_does_not_fail_over_while_the_owner_is_alive() {
 
 #[tokio::test(start_paused = true)]
 async fn hung_load_times_out_at_the_callers_deadline_or_hard_timeout() {
-    let config = GroupConfig { hard_timeout: Duration::from_secs(2), ..GroupConfig::default() };
+    let config = GroupConfig { hard_timeout: 2 * SECOND, ..GroupConfig::default() };
     let cluster = Cluster::of(1).loading().config(&config).start().await;
     cluster.origin.close_gate();
-    let start = tokio::time::Instant::now();
-    let short_get = cluster.groups[0].get("k", Duration::from_millis(300));
-    let long_get = cluster.groups[0].get("k", TIMEOUT);
-    let (short_get, long_get) = tokio::join!(async { (short_get.await.unwrap_err().kind(), start.elapsed()) }, async {
-        (long_get.await.unwrap_err().kind(), start.elapsed())
-    },);
+    let start = Instant::now();
+    let get = async |time| (cluster.groups[0].get("k", time).await.unwrap_err().kind(), start.elapsed());
+    let (short_get, long_get) = tokio::join!(get(Duration::from_millis(300)), get(TIMEOUT));
     assert_eq!(short_get, (ErrorKind::TimedOut, Duration::from_millis(300)));
-    assert_eq!(long_get, (ErrorKind::TimedOut, Duration::from_secs(2)));
+    assert_eq!(long_get, (ErrorKind::TimedOut, 2 * SECOND));
     assert_eq!(cluster.origin.loads("k"), 1);
 }
 
@@ -224,9 +195,7 @@ async fn loads_beyond_origin_concurrency_are_queued() {
     run_ready_tasks().await;
     assert_eq!((cluster.origin.requests(), cluster.groups[0].origin().in_flight()), (2, 2));
     cluster.origin.let_through(5);
-    for get in gets {
-        get.await.unwrap().unwrap();
-    }
+    assert_all_succeed(gets).await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -243,15 +212,12 @@ async fn get_does_not_join_a_load_from_before_the_stand_ins_pause() {
     let cluster = Cluster::of(3).loading().start().await;
     let stand_in = cluster.stand_in("k");
     cluster.block(cluster.owner("k"));
-    cluster.nodes.iter().for_each(|node| drop(node.place("g", b"k")));
-    cluster.origin.close_gate();
-    let _early = cluster.spawn_get(stand_in, "k");
-    cluster.origin.wait_for_requests(1).await;
+    let _early = get_at_gate(&cluster, stand_in, "k").await;
     cluster.origin.change("k");
     // One poll moves the clock, and lets no timer fire.
-    futures_util::FutureExt::now_or_never(tokio::time::advance(Duration::from_secs(3)));
+    advance(3 * SECOND).now_or_never();
     let (late, ()) = tokio::join!(cluster.get(stand_in, "k"), async {
-        tokio::time::sleep(Duration::from_millis(100)).await;
+        sleep(Duration::from_millis(100)).await;
         cluster.origin.let_through(2);
     });
     assert_eq!(text(&late.unwrap()), "k=1");
@@ -265,10 +231,8 @@ async fn slow_request_after_a_backoff_does_not_keep_the_others_from_the_owner() 
     cluster.block(owner);
     cluster.groups[third].invalidate(&key, TIMEOUT).await.unwrap_err();
     cluster.reconnect(owner);
-    tokio::time::advance(larder_core::health::BACK_OFF_MAX).await;
-    cluster.origin.close_gate();
-    let slow = cluster.spawn_get(third, "slow");
-    cluster.origin.wait_for_requests(1).await;
+    sleep(larder_core::health::BACK_OFF_MAX).await;
+    let slow = get_at_gate(&cluster, third, "slow").await;
     cluster.groups[third].invalidate(&key, TIMEOUT).await.unwrap();
     assert!(!slow.is_finished());
 }

@@ -1,36 +1,17 @@
 //! Tests of fill tickets: callers load the keys of a group without an origin, once for the whole cluster (F1, F2).
 
-use std::{
-    future::pending,
-    sync::atomic::{AtomicUsize, Ordering},
-};
+use std::future::pending;
 
 use larder_core::{
-    ErrorKind, LoadError, MemberState, Value,
     group::{Fill, FillTicket, WriteOptions},
-    peer::{Condition, WriteOp},
+    peer::WriteOp,
 };
-use tokio::{
-    task::{JoinHandle, JoinSet},
-    time::{Instant, sleep},
-};
+use tokio::task::{JoinHandle, JoinSet};
 
 use crate::*;
 
 const FILL_TIME: Duration = Duration::from_secs(2);
 const LOAD_TIME: Duration = Duration::from_millis(100);
-
-/// Starts three serving nodes and a joining one, and waits until they accept writes.
-async fn start(config: &GroupConfig) -> Cluster {
-    let cluster = Cluster::of(4).joining(3).config(config).start().await;
-    sleep(config.hot_lease).await;
-    cluster
-}
-
-/// Returns the owner of `key` and two other serving nodes.
-fn roles(cluster: &Cluster, key: &str) -> [usize; 3] {
-    [0, 1, 2].map(|offset| (cluster.owner(key) + offset) % 3)
-}
 
 async fn ticket(cluster: &Cluster, index: usize, key: &str) -> FillTicket {
     expect_ticket(cluster.groups[index].get_or_ticket(key, FILL_TIME, TIMEOUT).await)
@@ -65,23 +46,23 @@ async fn crowd(
         let (group, loads) = (cluster.groups[*index].clone(), loads.clone());
         callers.spawn(async move {
             let slow_load = async || {
-                let number = loads.fetch_add(1, Ordering::Relaxed);
+                let number = loads.fetch_add(1, Relaxed);
                 sleep(LOAD_TIME).await;
                 load(number)
             };
             group.get_with("k", slow_load).await.map(|answer| answer.value)
         });
     }
-    (callers.join_all().await, loads.load(Ordering::Relaxed))
+    (callers.join_all().await, loads.load(Relaxed))
 }
 
 fn tagged(value: &'static str, tag: &str) -> Value {
-    Value::from(value).with_tag_list(crate::writing::marks::many_tags_ending_in(tag))
+    Value::from(value).with_tag_list(many_tags_ending_in(tag))
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_thousand_callers_on_all_nodes_share_one_fill() {
-    let cluster = start(&GroupConfig::default()).await;
+    let cluster = Cluster::of(4).joining(3).start().await;
     let started = Instant::now();
     let (results, loads) = crowd(&cluster, &[0, 1, 2, 3], 250, |_| Ok(Some("v".into()))).await;
     assert!(results.iter().all(|result| result.as_ref().unwrap().as_deref() == Some(b"v")));
@@ -93,7 +74,7 @@ async fn a_thousand_callers_on_all_nodes_share_one_fill() {
 
 #[tokio::test(start_paused = true)]
 async fn plain_get_does_not_wait_for_a_ticket() {
-    let cluster = start(&GroupConfig::default()).await;
+    let cluster = Cluster::of(3).start().await;
     let (_ticket, started) = (ticket(&cluster, 0, "k").await, Instant::now());
     for index in 0..3 {
         assert_eq!(cluster.get(index, "k").await.unwrap().value, None);
@@ -104,7 +85,7 @@ async fn plain_get_does_not_wait_for_a_ticket() {
 #[tokio::test(start_paused = true)]
 async fn not_found_is_shared_and_cached_for_the_negative_ttl() {
     let config = GroupConfig::default();
-    let cluster = start(&config).await;
+    let cluster = Cluster::of(3).config(&config).start().await;
     let (results, loads) = crowd(&cluster, &[0, 1, 2], 20, |_| Ok(None)).await;
     assert!(loads == 1 && results.iter().all(|result| matches!(result, Ok(None))));
     assert_eq!(crowd(&cluster, &[0, 1, 2], 1, |_| Ok(None)).await.1, 0);
@@ -114,8 +95,9 @@ async fn not_found_is_shared_and_cached_for_the_negative_ttl() {
 
 #[tokio::test(start_paused = true)]
 async fn waiters_hear_not_found_even_if_it_is_not_cached() {
-    let cluster = start(&GroupConfig { negative_ttl: Duration::ZERO, ..GroupConfig::default() }).await;
-    let [owner, holder, other] = roles(&cluster, "k");
+    let cluster =
+        Cluster::of(3).config(&GroupConfig { negative_ttl: Duration::ZERO, ..GroupConfig::default() }).start().await;
+    let [owner, holder, other] = cluster.roles("k");
     let first = ticket(&cluster, holder, "k").await;
     let mut waiters = Vec::new();
     for index in [owner, other, other, other, other] {
@@ -130,7 +112,7 @@ async fn waiters_hear_not_found_even_if_it_is_not_cached() {
 
 #[tokio::test(start_paused = true)]
 async fn failed_load_fails_the_callers_on_its_node_and_another_node_loads_at_once() {
-    let cluster = start(&GroupConfig::default()).await;
+    let cluster = Cluster::of(3).start().await;
     let started = Instant::now();
     let load = |number| if number < 2 { Err("the database is down".into()) } else { Ok(Some("v".into())) };
     let (results, loads) = crowd(&cluster, &[0, 1, 2], 20, load).await;
@@ -141,7 +123,7 @@ async fn failed_load_fails_the_callers_on_its_node_and_another_node_loads_at_onc
 
 #[tokio::test(start_paused = true)]
 async fn failure_reaches_neither_a_waiter_for_a_ticket_nor_a_later_caller() {
-    let cluster = start(&GroupConfig::default()).await;
+    let cluster = Cluster::of(3).start().await;
     let failing = crowd(&cluster, &[0], 5, |_| Err("down".into()));
     let waiting = async {
         sleep(LOAD_TIME / 2).await;
@@ -156,7 +138,8 @@ async fn failure_reaches_neither_a_waiter_for_a_ticket_nor_a_later_caller() {
 #[tokio::test(start_paused = true)]
 async fn waiters_of_get_with_outlast_a_holder_that_is_cancelled_or_fails_after_its_time() {
     for is_cancelled in [true, false] {
-        let cluster = start(&GroupConfig { hard_timeout: FILL_TIME, ..GroupConfig::default() }).await;
+        let cluster =
+            Cluster::of(3).config(&GroupConfig { hard_timeout: FILL_TIME, ..GroupConfig::default() }).start().await;
         let group = cluster.groups[0].clone();
         let fail_late = async || {
             sleep(FILL_TIME + LOAD_TIME / 2).await;
@@ -177,8 +160,8 @@ async fn waiters_of_get_with_outlast_a_holder_that_is_cancelled_or_fails_after_i
 
 #[tokio::test(start_paused = true)]
 async fn cancelled_holder_frees_the_key_at_once() {
-    let cluster = start(&GroupConfig::default()).await;
-    let [_, holder, other] = roles(&cluster, "k");
+    let cluster = Cluster::of(3).start().await;
+    let [_, holder, other] = cluster.roles("k");
     let group = cluster.groups[holder].clone();
     let holder = tokio::spawn(async move { group.get_with("k", pending).await });
     run_ready_tasks().await;
@@ -190,8 +173,8 @@ async fn cancelled_holder_frees_the_key_at_once() {
 
 #[tokio::test(start_paused = true)]
 async fn ticket_for_a_waiter_that_left_goes_to_the_next() {
-    let cluster = start(&GroupConfig::default()).await;
-    let [owner, leaver, other] = roles(&cluster, "k");
+    let cluster = Cluster::of(3).start().await;
+    let [owner, leaver, other] = cluster.roles("k");
     let first = ticket(&cluster, owner, "k").await;
     spawn_waiter(&cluster, leaver, "k").await.abort();
     let started = Instant::now();
@@ -204,8 +187,8 @@ async fn ticket_for_a_waiter_that_left_goes_to_the_next() {
 /// To the owner, a holder that hangs and one that was killed look the same.
 #[tokio::test(start_paused = true)]
 async fn hung_holder_is_replaced_when_its_time_is_up_and_its_late_put_is_refused() {
-    let cluster = start(&GroupConfig::default()).await;
-    let [_, holder, other] = roles(&cluster, "k");
+    let cluster = Cluster::of(3).start().await;
+    let [_, holder, other] = cluster.roles("k");
     let (hung, started) = (ticket(&cluster, holder, "k").await, Instant::now());
     let next = expect_ticket(spawn_waiter(&cluster, other, "k").await.await.unwrap());
     assert_eq!(started.elapsed(), FILL_TIME);
@@ -217,14 +200,14 @@ async fn hung_holder_is_replaced_when_its_time_is_up_and_its_late_put_is_refused
 #[tokio::test(start_paused = true)]
 async fn ticket_ends_with_its_holders_node_whether_or_not_that_is_removed() {
     for is_removed in [false, true] {
-        let cluster = start(&GroupConfig::default()).await;
-        let [owner, holder, other] = roles(&cluster, "k");
+        let cluster = Cluster::of(3).start().await;
+        let [_, holder, other] = cluster.roles("k");
         let _held = ticket(&cluster, holder, "k").await;
         let waiter = spawn_waiter(&cluster, other, "k").await;
         let killed_at = Instant::now();
-        cluster.block(holder);
+        cluster.crash(holder);
         if is_removed {
-            cluster.set_views(&[owner, other], &[owner, other]);
+            cluster.unlist(holder);
         }
         let next = expect_ticket(waiter.await.unwrap());
         assert!(killed_at.elapsed() < FILL_TIME / 4, "{:?}", killed_at.elapsed());
@@ -234,9 +217,9 @@ async fn ticket_ends_with_its_holders_node_whether_or_not_that_is_removed() {
 
 #[tokio::test(start_paused = true)]
 async fn waiter_times_out_at_its_own_deadline() {
-    let cluster = start(&GroupConfig::default()).await;
+    let cluster = Cluster::of(3).start().await;
     let (_ticket, started) = (ticket(&cluster, 0, "k").await, Instant::now());
-    for group in &cluster.groups[..3] {
+    for group in &cluster.groups {
         let error = group.get_or_ticket("k", FILL_TIME, LOAD_TIME).await.unwrap_err();
         assert!(error.kind() == ErrorKind::TimedOut && error.message().contains("another caller"), "{error}");
     }
@@ -245,17 +228,17 @@ async fn waiter_times_out_at_its_own_deadline() {
 
 #[tokio::test(start_paused = true)]
 async fn short_timeout_of_one_caller_does_not_fail_those_that_share_its_request() {
-    let cluster = start(&GroupConfig::default()).await;
-    let [owner, index, _] = roles(&cluster, "k");
-    let (group, address) = (&cluster.groups[index], cluster.nodes[owner].name());
+    let cluster = Cluster::of(3).start().await;
+    let [owner, index, _] = cluster.roles("k");
+    let group = &cluster.groups[index];
     // Both gets miss, and then the owner stalls before it sees the request for a ticket.
-    cluster.network.hold_responses(address);
+    cluster.filter(owner).hold_responses();
     let stall = async {
         run_ready_tasks().await;
-        cluster.network.hold(address);
-        cluster.network.release_responses(address);
+        cluster.hold(owner);
+        cluster.filter(owner).release_responses();
         sleep(5 * LOAD_TIME).await;
-        cluster.network.release(address);
+        cluster.release(owner);
     };
     let patient = async {
         tokio::task::yield_now().await;
@@ -271,8 +254,8 @@ async fn short_timeout_of_one_caller_does_not_fail_those_that_share_its_request(
 
 #[tokio::test(start_paused = true)]
 async fn fill_that_an_invalidation_overtook_is_refused_and_the_next_waiter_loads() {
-    let cluster = start(&GroupConfig::default()).await;
-    let [owner, holder, other] = roles(&cluster, "k");
+    let cluster = Cluster::of(3).start().await;
+    let [owner, holder, other] = cluster.roles("k");
     let (overtaken, started) = (ticket(&cluster, holder, "k").await, Instant::now());
     let waiter = spawn_waiter(&cluster, other, "k").await;
     cluster.groups[other].invalidate("k", TIMEOUT).await.unwrap();
@@ -285,9 +268,9 @@ async fn fill_that_an_invalidation_overtook_is_refused_and_the_next_waiter_loads
 
 #[tokio::test(start_paused = true)]
 async fn put_during_a_load_wins_and_the_holder_still_gets_its_own_value() {
-    let cluster = start(&GroupConfig::default()).await;
+    let cluster = Cluster::of(3).start().await;
     let overtaken = async || {
-        cluster.groups[1].put("k", "put".into(), None, Condition::Always, TIMEOUT).await?;
+        cluster.put(1, "k", "put").await?;
         Ok(Some("loaded".into()))
     };
     assert_eq!(text(&cluster.groups[0].get_with("k", overtaken).await.unwrap()), "loaded");
@@ -296,7 +279,7 @@ async fn put_during_a_load_wins_and_the_holder_still_gets_its_own_value() {
 
 #[tokio::test(start_paused = true)]
 async fn fill_is_refused_if_its_tag_or_group_was_invalidated_during_the_load() {
-    let cluster = start(&GroupConfig::default()).await;
+    let cluster = Cluster::of(3).start().await;
     let [red, blue, absent] =
         [ticket(&cluster, 0, "r").await, ticket(&cluster, 0, "b").await, ticket(&cluster, 0, "a").await];
     cluster.groups[1].invalidate_tags(&["red"], TIMEOUT).await.unwrap();
@@ -313,19 +296,19 @@ async fn fill_is_refused_if_its_tag_or_group_was_invalidated_during_the_load() {
 
 #[tokio::test(start_paused = true)]
 async fn ttl_counts_from_the_fill_and_age_from_the_ticket() {
-    let cluster = start(&GroupConfig::default()).await;
+    let cluster = Cluster::of(3).start().await;
     let first = ticket(&cluster, 0, "k").await;
-    sleep(Duration::from_secs(1)).await;
-    assert!(first.fill("v".into(), Some(Duration::from_secs(5))).await.unwrap());
+    sleep(SECOND).await;
+    assert!(first.fill("v".into(), Some(5 * SECOND)).await.unwrap());
     let owner = cluster.owner("k");
     let answer = cluster.get(owner, "k").await.unwrap();
     let age = answer.age(cluster.nodes[owner].clock());
-    assert_eq!((answer.ttl_left, age), (Some(Duration::from_secs(5)), Duration::from_secs(1)));
+    assert_eq!((answer.ttl_left, age), (Some(5 * SECOND), SECOND));
 }
 
 #[tokio::test(start_paused = true)]
 async fn ticket_id_works_once_and_only_for_its_key() {
-    let cluster = start(&GroupConfig::default()).await;
+    let cluster = Cluster::of(3).start().await;
     let id = ticket(&cluster, 0, "k").await.into_id();
     let put = async |key: &str, idempotency_key: Option<&str>| {
         let idempotency_key = idempotency_key.map(Arc::from);
@@ -342,23 +325,30 @@ async fn ticket_id_works_once_and_only_for_its_key() {
 
 #[tokio::test(start_paused = true)]
 async fn ticket_ends_when_its_slot_moves_even_if_the_slot_returns() {
-    let cluster = start(&GroupConfig::default()).await;
-    let joining = [(3, larder_core::MemberState::Joining)];
-    cluster.settle_with_states(&[]).await;
-    let key = cluster.key_owned_by(3);
-    let overtaken = expect_ticket(cluster.groups[0].get_or_ticket(&key, Duration::from_secs(60), TIMEOUT).await);
-    cluster.settle_with_states(&joining).await;
+    let cluster = Cluster::of(3).start().await;
+    let key = cluster.key_owned_by(2);
+    let overtaken = expect_ticket(cluster.groups[0].get_or_ticket(&key, 60 * SECOND, TIMEOUT).await);
+    cluster.settle_with_states(&[(2, MemberState::Joining)]).await;
     cluster.groups[1].invalidate(&key, TIMEOUT).await.unwrap();
     cluster.settle_with_states(&[]).await;
     assert!(!overtaken.fill("old".into(), None).await.unwrap());
     assert_eq!(cluster.get(1, &key).await.unwrap().value, None);
 }
 
+/// Returns a cluster whose owner of `k` is dead and not replaced, and the two nodes that have stopped waiting for it.
+async fn with_owner_down(config: &GroupConfig) -> (Cluster, [usize; 2]) {
+    let cluster = Cluster::of(3).discovery(Discovery::Static).config(config).start().await;
+    let [owner, others @ ..] = cluster.roles("k");
+    cluster.crash(owner);
+    for result in join_all(others.map(|index| cluster.groups[index].get("k", FAILOVER_TIME))).await {
+        assert_eq!(result.unwrap_err().kind(), ErrorKind::OwnerUnreachable);
+    }
+    (cluster, others)
+}
+
 #[tokio::test(start_paused = true)]
 async fn callers_on_a_node_share_uncached_loads_while_the_owner_is_down() {
-    let cluster = start(&GroupConfig::default()).await;
-    let [owner, first, second] = roles(&cluster, "k");
-    cluster.block(owner);
+    let (cluster, [first, second]) = with_owner_down(&GroupConfig::default()).await;
     let (results, loads) = crowd(&cluster, &[first, second], 50, |_| Ok(Some("v".into()))).await;
     assert!(results.iter().all(|result| result.as_ref().unwrap().as_deref() == Some(b"v")));
     assert_eq!(loads, 6, "on each node, two loads start at once and all other callers share the third");
@@ -367,9 +357,7 @@ async fn callers_on_a_node_share_uncached_loads_while_the_owner_is_down() {
 
 #[tokio::test(start_paused = true)]
 async fn callers_on_a_node_share_failed_loads_while_the_owner_is_down() {
-    let cluster = start(&GroupConfig::default()).await;
-    let [owner, index, _] = roles(&cluster, "k");
-    cluster.block(owner);
+    let (cluster, [index, _]) = with_owner_down(&GroupConfig::default()).await;
     let (results, loads) = crowd(&cluster, &[index], 50, |_| Err("down".into())).await;
     assert!(results.iter().all(|result| result.as_ref().unwrap_err().message() == "down"));
     assert_eq!(loads, 3);
@@ -377,9 +365,8 @@ async fn callers_on_a_node_share_failed_loads_while_the_owner_is_down() {
 
 #[tokio::test(start_paused = true)]
 async fn hung_loads_do_not_block_a_key_while_its_owner_is_down() {
-    let cluster = start(&GroupConfig { hard_timeout: FILL_TIME, ..GroupConfig::default() }).await;
-    let [owner, index, _] = roles(&cluster, "k");
-    cluster.block(owner);
+    let config = GroupConfig { hard_timeout: FILL_TIME, ..GroupConfig::default() };
+    let (cluster, [index, _]) = with_owner_down(&config).await;
     for group in [cluster.groups[index].clone(), cluster.groups[index].clone()] {
         tokio::spawn(async move { group.get_with("k", pending).await });
     }
@@ -391,7 +378,7 @@ async fn hung_loads_do_not_block_a_key_while_its_owner_is_down() {
 
 #[tokio::test(start_paused = true)]
 async fn callers_of_a_value_that_cannot_be_cached_do_not_load_one_after_another() {
-    let cluster = start(&GroupConfig { value_len_max: 4, ..GroupConfig::default() }).await;
+    let cluster = Cluster::of(3).config(&GroupConfig { value_len_max: 4, ..GroupConfig::default() }).start().await;
     let (results, loads) = crowd(&cluster, &[0, 1], 500, |_| Ok(Some("too long".into()))).await;
     assert!(results.iter().all(|result| result.as_ref().unwrap().as_deref() == Some(b"too long")));
     assert!(loads <= 2 * (4 + 3), "{loads} loads: each node may use four tickets and three shared loads");
@@ -400,14 +387,11 @@ async fn callers_of_a_value_that_cannot_be_cached_do_not_load_one_after_another(
 /// The member that the longer list makes the owner is refused, and the previous owner keeps the key (C4).
 #[tokio::test(start_paused = true)]
 async fn tickets_work_while_static_member_lists_differ() {
-    let (names, network) = (names(3), FakeNetwork::with_claims());
-    let list = |index| members(&names[..if index == 0 { 2 } else { 3 }]);
-    let open = |node: &Node| node.open_group("g", GroupConfig::default(), None);
-    let mut cluster = Cluster::with_views(&network, &names, FakeOrigin::new(1), list, open);
-    cluster.resume_all_tasks();
+    let mut cluster = Cluster::of(2).discovery(Discovery::Static).start().await;
+    cluster.add_node(&listed(&[0, 1, 2]));
+    cluster.set_views(&[1], &[0, 1, 2]);
     sleep(TIMEOUT).await;
-    let owner = |index: usize, key: &str| cluster.nodes[index].place("g", key.as_bytes()).owner.unwrap();
-    let key = (0..).map(|n| format!("k{n}")).find(|key| &*owner(0, key) == "n0" && &*owner(1, key) == "n2").unwrap();
+    let key = placement_among(3).key_on(2, 0);
     drop(ticket(&cluster, 1, &key).await);
     let started = Instant::now();
     assert!(ticket(&cluster, 1, &key).await.fill("v".into(), None).await.unwrap());
@@ -417,19 +401,14 @@ async fn tickets_work_while_static_member_lists_differ() {
 
 #[tokio::test(start_paused = true)]
 async fn get_with_loads_without_a_ticket_if_the_owner_issues_none() {
-    let origin: Arc<dyn Loader> = Arc::new(FakeOrigin::new(1));
     // The owner's version of the program has a loader that finds nothing, or lacks the group.
     for owner_group in ["g", "other"] {
-        let open = |node: &Node| match &**node.name() {
-            "n0" => node.open_group(
-                owner_group,
-                GroupConfig { negative_ttl: Duration::ZERO, ..GroupConfig::default() },
-                Some(origin.clone()),
-            ),
-            _ => node.open_group("g", GroupConfig { negative_ttl: Duration::ZERO, ..GroupConfig::default() }, None),
+        let config = GroupConfig { negative_ttl: Duration::ZERO, ..GroupConfig::default() };
+        let open = move |node: &Node| match &**node.name() {
+            "n0" => node.open_group(owner_group, config.clone(), Some(Arc::new(FakeOrigin::new(1)))),
+            _ => node.open_group("g", config.clone(), None),
         };
-        let mut cluster = Cluster::with_groups(&FakeNetwork::with_claims(), 2, FakeOrigin::new(1), open);
-        cluster.settle().await;
+        let cluster = Cluster::of(2).groups(open).start().await;
         let key = (0..).map(|n| format!("missing{n}")).find(|key| cluster.owner(key) == 0).unwrap();
         let started = Instant::now();
         assert_eq!(text(&cluster.groups[1].get_with(key, async || Ok(Some("v".into()))).await.unwrap()), "v");
@@ -439,25 +418,26 @@ async fn get_with_loads_without_a_ticket_if_the_owner_issues_none() {
 
 #[tokio::test(start_paused = true)]
 async fn tickets_are_refused_where_they_cannot_work() {
-    let refusal = async |cluster: Cluster, fill_time| {
+    let refusal = async |nodes: ClusterBuilder, fill_time| {
+        let cluster = nodes.start().await;
         let error = cluster.groups[0].get_or_ticket("k", fill_time, TIMEOUT).await.unwrap_err();
         assert_eq!(error.kind(), ErrorKind::Invalid);
         error.message().to_owned()
     };
-    assert!(refusal(Cluster::of(1).loading().start().await, FILL_TIME).await.contains("has an origin"));
-    assert!(refusal(Cluster::of(2).start().await, FILL_TIME).await.contains("HTTP peer transport"));
-    for fill_time in [Duration::ZERO, Duration::from_secs(61)] {
-        assert!(refusal(Cluster::of(1).start().await, fill_time).await.contains("1 to 60000 ms"));
+    assert!(refusal(Cluster::of(1).loading(), FILL_TIME).await.contains("has an origin"));
+    assert!(refusal(Cluster::of(2).without_claims(), FILL_TIME).await.contains("HTTP peer transport"));
+    for fill_time in [Duration::ZERO, 61 * SECOND] {
+        assert!(refusal(Cluster::of(1), fill_time).await.contains("1 to 60000 ms"));
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn caller_gets_its_ticket_from_the_next_owner_if_the_owner_drains_meanwhile() {
-    let cluster = Cluster::of(4).joining(3).start().await;
-    let [owner, other, third] = roles(&cluster, "k");
+    let cluster = Cluster::of(3).start().await;
+    let [owner, other, third] = cluster.roles("k");
     let _held = ticket(&cluster, third, "k").await;
     let waiter = spawn_waiter(&cluster, other, "k").await;
-    cluster.settle_with_states(&[(owner, MemberState::Draining), (3, MemberState::Joining)]).await;
+    cluster.settle_with_states(&[(owner, MemberState::Draining)]).await;
     cluster.nodes[owner].stop_issuing_tickets();
     drop(expect_ticket(waiter.await.unwrap()));
 }
@@ -465,9 +445,7 @@ async fn caller_gets_its_ticket_from_the_next_owner_if_the_owner_drains_meanwhil
 /// The only serving node releases the slot before its own view lists the claimer as serving, so it knows no stand-in.
 #[tokio::test(start_paused = true)]
 async fn waiter_on_the_only_serving_node_gets_its_ticket_from_a_joiner() {
-    let cluster = Cluster::of(2).joining(1).start().await;
-    sleep(TIMEOUT).await;
-    cluster.change_views(&[0, 1], &cluster.members_with(&[]));
+    let cluster = Cluster::of(2).start().await;
     let key = cluster.key_owned_by(1);
     cluster.settle_with_states(&[(1, MemberState::Joining)]).await;
     let _held = ticket(&cluster, 0, &key).await;
@@ -476,30 +454,33 @@ async fn waiter_on_the_only_serving_node_gets_its_ticket_from_a_joiner() {
     drop(expect_ticket(waiter.await.unwrap()));
 }
 
+/// A new cluster with a quorum takes its slots only after the leases have expired (Q2).
 #[tokio::test(start_paused = true)]
 async fn fills_do_not_wait_for_the_leases_of_a_new_node_but_puts_do() {
-    let config = GroupConfig { hot_lease: Duration::from_secs(3), ..GroupConfig::default() };
-    let (cluster, start) = (Cluster::of(4).joining(3).config(&config).start().await, Instant::now());
+    let config = GroupConfig { hot_lease: 3 * SECOND, ..GroupConfig::default() };
+    let cluster = Cluster::of(3).joining(2).without_quorum().config(&config).start().await;
+    let start = Instant::now();
     // The joiner inherits the leases that the others may have granted before they started.
     for (round, joiner) in [MemberState::Joining, MemberState::Serving].into_iter().enumerate() {
-        cluster.settle_with_states(&[(3, joiner)]).await;
+        cluster.settle_with_states(&[(2, joiner)]).await;
         for key in (0..40).map(|number| format!("{round}-{number}")) {
             assert!(ticket(&cluster, 0, &key).await.fill("loaded".into(), None).await.unwrap());
         }
     }
-    assert!(start.elapsed() < Duration::from_secs(1), "{:?}", start.elapsed());
-    cluster.groups[0].put("0-0", "put".into(), None, Condition::Always, TIMEOUT).await.unwrap();
-    assert!(start.elapsed() > Duration::from_secs(2), "{:?}", start.elapsed());
+    assert!(start.elapsed() < SECOND, "{:?}", start.elapsed());
+    cluster.put(0, "0-0", "put").await.unwrap();
+    assert!(start.elapsed() > 2 * SECOND, "{:?}", start.elapsed());
 }
 
 #[tokio::test(start_paused = true)]
 async fn fill_revokes_the_hot_copies_of_a_value_that_its_owner_has_evicted() {
-    let cluster = start(&GroupConfig { capacity_bytes: 16 << 10, ..GroupConfig::default() }).await;
-    let [owner, other, _] = roles(&cluster, "k");
+    let cluster =
+        Cluster::of(3).config(&GroupConfig { capacity_bytes: 16 << 10, ..GroupConfig::default() }).start().await;
+    let [owner, other, _] = cluster.roles("k");
     cluster.put(owner, "k", "old").await.unwrap();
     make_hot(&cluster, "k", &[other]).await;
-    for key in names(3_000).iter().filter(|key| cluster.owner(key) == owner) {
-        cluster.put(owner, key, "newer").await.unwrap();
+    for key in cluster.keys_owned_by(owner, 1_000) {
+        cluster.put(owner, &key, "newer").await.unwrap();
     }
     assert!(ticket(&cluster, owner, "k").await.fill("new".into(), None).await.unwrap());
     cluster.assert_read(0..3, "k", "new").await;
@@ -507,8 +488,8 @@ async fn fill_revokes_the_hot_copies_of_a_value_that_its_owner_has_evicted() {
 
 #[tokio::test(start_paused = true)]
 async fn caller_that_expects_a_miss_gets_the_value_of_an_owner_that_issues_no_tickets() {
-    let cluster = start(&GroupConfig::default()).await;
-    let [owner, other, _] = roles(&cluster, "k");
+    let cluster = Cluster::of(3).start().await;
+    let [owner, other, _] = cluster.roles("k");
     cluster.put(owner, "k", "v").await.unwrap();
     for number in 0..20 {
         drop(ticket(&cluster, other, &format!("new{number}")).await);

@@ -1,35 +1,31 @@
 //! Tests of hot copies: when leases are granted, and that a write is acknowledged only after every copy is revoked or
 //! expired (L1, L2, P2, P4, G6).
 
-use larder_core::{MemberState, Outcome, Value, peer::Condition, store::Tier};
-use tokio::time::{Instant, sleep};
-
 use crate::*;
 
-const LEASE: Duration = Duration::from_secs(1);
+const LEASE: Duration = SECOND;
 
 fn leases_granted(cluster: &Cluster, index: usize) -> u64 {
     cluster.groups[index].stats().leases.sum()
 }
 
-/// Starts three serving nodes without an origin, and waits out any leases from before the start.
-pub(super) async fn cluster_without_origin() -> Cluster {
-    let cluster = Cluster::of(4).joining(3).start().await;
-    sleep(LEASE).await;
-    cluster
+/// Starts three nodes, and returns a key of node 0, whose value is `old`.
+async fn start_with_old_value() -> (Cluster, String) {
+    let cluster = Cluster::of(3).start().await;
+    let key = cluster.key_owned_by(0);
+    cluster.put(0, &key, "old").await.unwrap();
+    (cluster, key)
 }
 
 #[tokio::test(start_paused = true)]
 async fn hot_key_is_served_locally_until_its_lease_expires() {
-    let cluster = cluster_without_origin().await;
-    let key = cluster.key_owned_by(0);
-    cluster.put(0, &key, "v").await.unwrap();
+    let (cluster, key) = start_with_old_value().await;
     assert!(!is_hot(&cluster.get(1, &key).await.unwrap()), "one get does not make a key hot");
     make_hot(&cluster, &key, &[1]).await;
     let requests = || cluster.groups[0].stats().server_requests.of(Protocol::Grpc).sum();
     let requests_before = requests();
     for _ in 0..GETS_UNTIL_HOT {
-        assert_eq!(text(&cluster.get(1, &key).await.unwrap()), "v");
+        assert_eq!(text(&cluster.get(1, &key).await.unwrap()), "old");
     }
     assert_eq!(requests(), requests_before);
     sleep(LEASE).await;
@@ -39,8 +35,8 @@ async fn hot_key_is_served_locally_until_its_lease_expires() {
 
 #[tokio::test(start_paused = true)]
 async fn zero_hot_lease_disables_hot_copies() {
-    let cluster =
-        cluster_with_joiner(3, false, &GroupConfig { hot_lease: Duration::ZERO, ..GroupConfig::default() }).await;
+    let config = GroupConfig { hot_lease: Duration::ZERO, ..GroupConfig::default() };
+    let cluster = Cluster::of(3).config(&config).start().await;
     let key = cluster.key_owned_by(0);
     cluster.put(0, &key, "v").await.unwrap();
     for _ in 0..10 * GETS_UNTIL_HOT {
@@ -51,7 +47,7 @@ async fn zero_hot_lease_disables_hot_copies() {
 
 #[tokio::test(start_paused = true)]
 async fn hot_copy_never_outlives_the_ttl() {
-    let cluster = cluster_without_origin().await;
+    let cluster = Cluster::of(3).start().await;
     let key = cluster.key_owned_by(0);
     let ttl = Some(LEASE / 4);
     cluster.groups[0].put(&key, Value::from("v"), ttl, Condition::Always, TIMEOUT).await.unwrap();
@@ -63,9 +59,7 @@ async fn hot_copy_never_outlives_the_ttl() {
 /// Hot copies are revoked before a write is acknowledged, so even an immediate read sees it (P4).
 #[tokio::test(start_paused = true)]
 async fn acknowledged_write_is_visible_on_every_node() {
-    let cluster = cluster_without_origin().await;
-    let key = cluster.key_owned_by(0);
-    cluster.put(0, &key, "old").await.unwrap();
+    let (cluster, key) = start_with_old_value().await;
     for (writer, value) in [(0, "one"), (1, "two"), (2, "three")] {
         make_hot(&cluster, &key, &[1, 2]).await;
         let start = Instant::now();
@@ -74,7 +68,7 @@ async fn acknowledged_write_is_visible_on_every_node() {
         cluster.assert_read(0..3, &key, value).await;
     }
     make_hot(&cluster, &key, &[1, 2]).await;
-    cluster.groups[1].delete(&key, Condition::Always, TIMEOUT).await.unwrap();
+    cluster.delete(1, &key).await.unwrap();
     for index in 0..3 {
         assert_eq!(cluster.get(index, &key).await.unwrap().value, None);
     }
@@ -83,9 +77,7 @@ async fn acknowledged_write_is_visible_on_every_node() {
 /// If a lease cannot be revoked, the owner waits until it expires (L2).
 #[tokio::test(start_paused = true)]
 async fn write_waits_out_the_lease_of_an_unreachable_holder() {
-    let cluster = cluster_without_origin().await;
-    let key = cluster.key_owned_by(0);
-    cluster.put(0, &key, "old").await.unwrap();
+    let (cluster, key) = start_with_old_value().await;
     make_hot(&cluster, &key, &[1]).await;
     cluster.hold(1);
     let start = Instant::now();
@@ -99,13 +91,10 @@ async fn write_waits_out_the_lease_of_an_unreachable_holder() {
 
 #[tokio::test(start_paused = true)]
 async fn write_waits_out_the_lease_of_a_departed_holder() {
-    let cluster = cluster_without_origin().await;
-    let key = cluster.key_owned_by(0);
-    cluster.put(0, &key, "old").await.unwrap();
+    let (cluster, key) = start_with_old_value().await;
     make_hot(&cluster, &key, &[1]).await;
-    cluster.set_views(&[0, 2, 3], &[0, 2, 3]);
-    let owner = cluster.owner(&key);
-    assert_eq!(owner, 0);
+    cluster.unlist(1);
+    assert_eq!(cluster.owner(&key), 0);
     let start = Instant::now();
     cluster.put(0, &key, "new").await.unwrap();
     let waited = start.elapsed();
@@ -115,18 +104,16 @@ async fn write_waits_out_the_lease_of_a_departed_holder() {
 /// Revocation detaches the pending request, so a copy leased before a write is not cached after it (P4, G6).
 #[tokio::test(start_paused = true)]
 async fn hot_copy_revoked_in_transit_is_not_cached() {
-    let cluster = cluster_without_origin().await;
-    let key = cluster.key_owned_by(0);
-    cluster.put(0, &key, "old").await.unwrap();
+    let (cluster, key) = start_with_old_value().await;
     // Make the key hot through node 2, so that the first response to node 1 carries a lease.
     make_hot(&cluster, &key, &[2]).await;
     let leases_before = leases_granted(&cluster, 0);
-    cluster.network.hold_responses("n0");
+    cluster.filter(0).hold_responses();
     let early = cluster.spawn_get(1, &key);
     run_ready_tasks().await;
     assert_eq!(leases_granted(&cluster, 0), leases_before + 1, "the response carries a lease");
     cluster.spawn_put(0, &key, "new").await.unwrap().unwrap();
-    cluster.network.release_responses("n0");
+    cluster.filter(0).release_responses();
     assert_eq!(text(&early.await.unwrap().unwrap()), "old", "the get started before the write");
     assert_eq!(cluster.groups[1].store_stats().hot.items, 0);
     assert_eq!(text(&cluster.get(1, &key).await.unwrap()), "new");
@@ -135,15 +122,13 @@ async fn hot_copy_revoked_in_transit_is_not_cached() {
 /// The holder counts a lease from its request and the owner from its response, so the copy always expires first (L1).
 #[tokio::test(start_paused = true)]
 async fn holder_counts_its_lease_from_when_it_sent_the_request() {
-    let cluster = cluster_without_origin().await;
-    let key = cluster.key_owned_by(0);
-    cluster.put(0, &key, "v").await.unwrap();
+    let (cluster, key) = start_with_old_value().await;
     make_hot(&cluster, &key, &[2]).await;
-    cluster.network.hold_responses("n0");
+    cluster.filter(0).hold_responses();
     let early = cluster.spawn_get(1, &key);
     run_ready_tasks().await;
     sleep(LEASE.mul_f64(0.9)).await;
-    cluster.network.release_responses("n0");
+    cluster.filter(0).release_responses();
     early.await.unwrap().unwrap();
     assert!(is_hot(&cluster.get(1, &key).await.unwrap()), "the lease is valid");
     sleep(LEASE.mul_f64(0.2)).await;
@@ -153,30 +138,34 @@ async fn holder_counts_its_lease_from_when_it_sent_the_request() {
 /// The previous owner reports its outstanding leases with the release, and the new owner waits them out (C2).
 #[tokio::test(start_paused = true)]
 async fn new_owner_waits_out_the_previous_owners_leases() {
-    let cluster = cluster_without_origin().await;
-    let target = placement_among(4);
-    let key = target.key_owned_by(3);
-    let (old, requester) = (cluster.owner(&key), (cluster.owner(&key) + 1) % 3);
-    cluster.put(old, &key, "old").await.unwrap();
-    make_hot(&cluster, &key, &[requester]).await;
+    let cluster = Cluster::of(3).joining(2).start().await;
+    let key = placement_among(3).key_on(2, 0);
+    cluster.put(0, &key, "old").await.unwrap();
+    make_hot(&cluster, &key, &[1]).await;
     cluster.settle_with_states(&[]).await;
-    assert_eq!(cluster.owner(&key), 3);
-    assert!(is_hot(&cluster.get(requester, &key).await.unwrap()), "the lease is still valid");
-    cluster.put(3, &key, "new").await.unwrap();
-    cluster.assert_read(0..4, &key, "new").await;
+    assert_eq!(cluster.owner(&key), 2);
+    // A fill in the same slot does not wait (F2).
+    cluster.groups[2].get_with(format!("{{g:{key}}}"), async || Ok(Some("v".into()))).await.unwrap();
+    assert!(is_hot(&cluster.get(1, &key).await.unwrap()), "the lease is still valid");
+    cluster.put(2, &key, "new").await.unwrap();
+    cluster.assert_read(0..3, &key, "new").await;
 }
 
 /// After a start, writes wait for one `hot_lease` because the previous incarnation may have granted leases (C4).
+/// With a quorum, they also wait until it has lapsed (Q2).
 #[tokio::test(start_paused = true)]
 async fn first_write_after_startup_waits_for_one_lease() {
-    let cluster = Cluster::of(4).joining(3).start().await;
-    let start = Instant::now();
-    let key = cluster.key_owned_by(0);
-    cluster.put(0, &key, "v").await.unwrap();
-    assert!(start.elapsed() > LEASE / 2 && start.elapsed() <= LEASE, "{:?}", start.elapsed());
-    let start = Instant::now();
-    cluster.put(0, &key, "w").await.unwrap();
-    assert_eq!(start.elapsed(), Duration::ZERO, "only the first write waits");
+    for (nodes, wait) in [(Cluster::of(3).without_quorum(), 501..=1_000), (Cluster::of(3), 3_000..=3_500)] {
+        let cluster = nodes.start_paused();
+        cluster.resume_all_tasks();
+        let start = Instant::now();
+        let key = cluster.key_owned_by(0);
+        cluster.put(0, &key, "v").await.unwrap();
+        assert!(wait.contains(&start.elapsed().as_millis()), "{:?}", start.elapsed());
+        let start = Instant::now();
+        cluster.put(0, &key, "w").await.unwrap();
+        assert_eq!(start.elapsed(), Duration::ZERO, "only the first write waits");
+    }
 }
 
 /// The owner restarts and its slot then moves. Its old leases must be waited out whether or not it served the slot
@@ -184,16 +173,13 @@ async fn first_write_after_startup_waits_for_one_lease() {
 #[tokio::test(start_paused = true)]
 async fn new_owner_waits_out_leases_from_before_the_previous_owners_restart() {
     for has_served in [true, false] {
-        let cluster = cluster_without_origin().await;
-        let key = cluster.key_owned_by(0);
+        let (mut cluster, key) = start_with_old_value().await;
         let requester = cluster.third_node(&key);
-        cluster.put(0, &key, "old").await.unwrap();
         make_hot(&cluster, &key, &[requester]).await;
-        let drained = cluster.members_with(&[(0, MemberState::Draining), (3, MemberState::Joining)]);
-        let first_view = if has_served { cluster.nodes[0].view().members().clone() } else { drained.clone() };
-        let restarted = cluster.restart(0, first_view);
+        let drained = cluster.members_with(&[(0, MemberState::Draining)]);
+        cluster.restart(0, &if has_served { listed(&[0, 1, 2]) } else { drained.clone() });
         sleep(LEASE / 10).await;
-        cluster.nodes[1..].iter().chain([&restarted]).for_each(|node| node.change_view(drained.clone()).unwrap());
+        cluster.change_all_views(&drained);
         cluster.put(requester, &key, "new").await.unwrap();
         assert_eq!(text(&cluster.get(requester, &key).await.unwrap()), "new", "{has_served}");
     }
@@ -203,9 +189,8 @@ async fn new_owner_waits_out_leases_from_before_the_previous_owners_restart() {
 #[tokio::test(start_paused = true)]
 async fn hot_copies_leave_room_for_owned_entries() {
     let config = GroupConfig { capacity_bytes: 1 << 20, ..GroupConfig::default() };
-    let cluster = Cluster::of(3).joining(2).config(&config).start().await;
-    sleep(LEASE).await;
-    let keys: Vec<String> = (0..400).map(|n| format!("k{n}")).filter(|key| cluster.owner(key) == 0).take(100).collect();
+    let cluster = Cluster::of(2).config(&config).start().await;
+    let keys = cluster.keys_owned_by(0, 100);
     for key in &keys {
         cluster.put(0, key, &"v".repeat(4_000)).await.unwrap();
     }
@@ -221,9 +206,8 @@ async fn hot_copies_leave_room_for_owned_entries() {
 /// The old value must be handed off even while a write is pending, because it is the only copy and the write may fail.
 #[tokio::test(start_paused = true)]
 async fn key_with_a_pending_write_stays_readable_while_its_owner_drains() {
-    let cluster = cluster_without_origin().await;
-    let keys: Vec<String> =
-        (0..1_000).map(|n| format!("k{n}")).filter(|key| cluster.owner(key) == 0).take(20).collect();
+    let cluster = Cluster::of(3).start().await;
+    let keys = cluster.keys_owned_by(0, 20);
     for key in &keys {
         cluster.put(0, key, "old").await.unwrap();
         make_hot(&cluster, key, &[1, 2]).await;
@@ -233,16 +217,13 @@ async fn key_with_a_pending_write_stays_readable_while_its_owner_drains() {
     // These writes block until the previous owner's leases expire.
     let writes: Vec<_> = keys.iter().map(|key| cluster.spawn_put(owner(key), key, "new")).collect();
     cluster.nodes[0].handed_over().await;
-    cluster.block(0);
-    let remaining = cluster.members_with(&[]).iter().skip(1).cloned().collect::<Vec<_>>();
-    cluster.nodes[1..].iter().for_each(|node| node.change_view(Members::new(remaining.clone()).unwrap()).unwrap());
+    cluster.crash(0);
+    cluster.unlist(0);
     assert!(writes.iter().all(|write| !write.is_finished()), "the writes are still blocked");
     for key in &keys {
         assert_eq!(text(&cluster.get(owner(key), key).await.unwrap()), "old", "{key}");
     }
-    for write in writes {
-        write.await.unwrap().unwrap();
-    }
+    assert_all_succeed(writes).await;
     for key in &keys {
         assert_eq!(text(&cluster.get(owner(key), key).await.unwrap()), "new", "{key}");
     }

@@ -4,7 +4,7 @@ mod batches;
 mod broken_keys;
 mod failures;
 mod fills;
-pub(crate) mod leases;
+mod leases;
 mod load_lock;
 mod one_load;
 mod overload;

@@ -1,17 +1,14 @@
 //! Concurrent misses for a key cause a single origin load, regardless of the number of callers and nodes.
 
-use larder_core::{ErrorKind, GroupConfig, Outcome, stats::Source, testing::origin::FakeOrigin};
-use tokio::task::JoinSet;
+use larder_core::stats::Source;
 
-use crate::{Cluster, TIMEOUT, assert_all_return, run_ready_tasks, text};
+use super::batches::{assert_loaded, requests_at_owner};
+use crate::*;
 
 #[tokio::test(start_paused = true)]
 async fn three_hundred_callers_on_three_nodes_cost_one_load() {
     let cluster = Cluster::of(3).loading().start().await;
-    cluster.origin.close_gate();
-    let gets: Vec<_> = (0..300).map(|caller| cluster.spawn_get(caller % 3, "cold")).collect();
-    cluster.origin.wait_for_requests(1).await;
-    run_ready_tasks().await;
+    let gets = crowd_at_gate(&cluster, &[0, 1, 2], 300, "cold").await;
     cluster.origin.let_through(1);
     assert_all_return(gets, "cold=0").await;
     assert_eq!(cluster.origin.loads("cold"), 1);
@@ -20,22 +17,19 @@ async fn three_hundred_callers_on_three_nodes_cost_one_load() {
 #[tokio::test(start_paused = true)]
 async fn concurrent_callers_cause_one_load_per_key() {
     let cluster = Cluster::of(3).loading().start().await;
-    let mut gets = JoinSet::new();
-    for caller in 0..3200 {
-        let group = cluster.groups[caller % 3].clone();
-        gets.spawn(async move {
-            let key = format!("k{}", caller / 3 % 32);
-            assert_eq!(text(&group.get(&key, TIMEOUT).await.unwrap()), format!("{key}=0"));
-        });
+    let keys = numbered_keys(32);
+    let spawn_gets = |key| Vec::from_iter((0..100).map(|caller| cluster.spawn_get(caller % 3, key)));
+    let crowds = Vec::from_iter(keys.iter().map(String::as_str).map(spawn_gets));
+    for (key, gets) in keys.iter().zip(crowds) {
+        assert_all_return(gets, &format!("{key}=0")).await;
     }
-    gets.join_all().await;
     assert_eq!(cluster.origin.requests(), 32);
 }
 
 #[tokio::test(start_paused = true)]
 async fn only_the_owner_caches_a_key() {
     let cluster = Cluster::of(3).loading().start().await;
-    let (owner, third) = (cluster.owner("k"), cluster.third_node("k"));
+    let [owner, _, third] = cluster.roles("k");
     let miss = Outcome::Miss { source: Source::Peer, collapsed: false, stored: false };
     assert_eq!(cluster.get(third, "k").await.unwrap().outcome, miss);
     assert_eq!(cluster.get(third, "k").await.unwrap().outcome, miss);
@@ -43,20 +37,15 @@ async fn only_the_owner_caches_a_key() {
     assert_eq!(cluster.groups[third].store_stats().items(), 0);
     assert_eq!(cluster.origin.loads("k"), 1);
     let stats = cluster.groups[owner].stats();
-    assert_eq!(
-        (stats.gets(), stats.misses.sum(), stats.hits_main.sum()),
-        (1, 0, 1),
-        "peer requests must not count as gets"
-    );
+    let counts = (stats.gets(), stats.misses.sum(), stats.hits_main.sum());
+    assert_eq!(counts, (1, 0, 1), "peer requests must not count as gets");
 }
 
 #[tokio::test(start_paused = true)]
 async fn hit_at_the_owner_counts_as_a_hit_unlike_a_shared_load() {
     let cluster = Cluster::of(3).loading().start().await;
-    let (owner, third) = (cluster.owner("k"), cluster.third_node("k"));
-    cluster.origin.close_gate();
-    let first = cluster.spawn_get(owner, "k");
-    cluster.origin.wait_for_requests(1).await;
+    let [owner, _, third] = cluster.roles("k");
+    let first = get_at_gate(&cluster, owner, "k").await;
     let second = cluster.spawn_get(third, "k");
     run_ready_tasks().await;
     cluster.origin.let_through(1);
@@ -79,36 +68,25 @@ async fn hit_at_the_owner_counts_as_a_hit_unlike_a_shared_load() {
 async fn sent_request_is_not_joined_and_at_most_two_are_in_flight() {
     let cluster = Cluster::of(3).loading().start().await;
     let third = cluster.third_node("k");
-    cluster.origin.close_gate();
-    let first = cluster.spawn_get(third, "k");
-    cluster.origin.wait_for_requests(1).await;
+    let first = get_at_gate(&cluster, third, "k").await;
     let others: Vec<_> = (0..10).map(|_| cluster.spawn_get(third, "k")).collect();
     run_ready_tasks().await;
-    let owner = &cluster.groups[cluster.owner("k")];
-    let peer_requests = || owner.stats().server_requests.of(larder_core::stats::Protocol::Grpc).sum();
-    assert_eq!(peer_requests(), 2, "two requests are in flight and the third is queued");
+    assert_eq!(requests_at_owner(&cluster, "k"), 2, "two requests are in flight and the third is queued");
     cluster.origin.let_through(1);
-    assert_eq!(text(&first.await.unwrap().unwrap()), "k=0");
-    for get in others {
-        get.await.unwrap().unwrap();
-    }
-    assert!((2..=3).contains(&peer_requests()));
+    assert_all_return(others.into_iter().chain([first]), "k=0").await;
+    assert!((2..=3).contains(&requests_at_owner(&cluster, "k")));
     assert_eq!(cluster.origin.loads("k"), 1);
 }
 
 #[tokio::test(start_paused = true)]
 async fn callers_share_an_unsent_request() {
     let cluster = Cluster::of(2).loading().start().await;
-    let owner = cluster.owner("k");
-    cluster.hold(owner);
-    let gets: Vec<_> = (0..100).map(|_| cluster.spawn_get(1 - owner, "k")).collect();
-    run_ready_tasks().await;
-    cluster.release(owner);
-    for get in gets {
-        get.await.unwrap().unwrap();
-    }
-    assert_eq!(cluster.groups[owner].stats().server_requests.of(larder_core::stats::Protocol::Grpc).sum(), 1);
-    assert_eq!(cluster.groups[1 - owner].stats().loads_deduped.sum(), 99);
+    let other = cluster.stand_in("k");
+    // All of these run before the link's task.
+    let gets: Vec<_> = (0..100).map(|_| cluster.spawn_get(other, "k")).collect();
+    assert_all_return(gets, "k=0").await;
+    assert_eq!(requests_at_owner(&cluster, "k"), 1);
+    assert_eq!(cluster.groups[other].stats().loads_deduped.sum(), 99);
 }
 
 #[tokio::test(start_paused = true)]
@@ -132,10 +110,8 @@ async fn get_many_batches_local_keys_and_preserves_order() {
 #[tokio::test(start_paused = true)]
 async fn get_many_reaches_every_owner_and_splits_batches_that_are_too_long() {
     let cluster = Cluster::of(3).origin(FakeOrigin::new(10)).start().await;
-    let keys: Vec<String> = (0..100).map(|n| format!("k{n}")).collect();
-    for answer in cluster.groups[0].get_many(&keys, TIMEOUT).await.unwrap() {
-        answer.unwrap();
-    }
+    let keys = numbered_keys(100);
+    assert_loaded(&keys, cluster.groups[0].get_many(&keys, TIMEOUT).await.unwrap());
     assert!(keys.iter().all(|key| cluster.origin.loads(key) == 1));
     assert!(cluster.origin.requests() < 100);
 }
@@ -143,9 +119,7 @@ async fn get_many_reaches_every_owner_and_splits_batches_that_are_too_long() {
 #[tokio::test(start_paused = true)]
 async fn get_many_joins_in_flight_loads_and_reports_invalid_keys() {
     let cluster = Cluster::of(1).origin(FakeOrigin::new(100)).start().await;
-    cluster.origin.close_gate();
-    let single = cluster.spawn_get(0, "a");
-    cluster.origin.wait_for_requests(1).await;
+    let single = get_at_gate(&cluster, 0, "a").await;
     let group = cluster.groups[0].clone();
     let many = tokio::spawn(async move { group.get_many(&["a", "b", "b", ""], TIMEOUT).await.unwrap() });
     cluster.origin.wait_for_requests(2).await;

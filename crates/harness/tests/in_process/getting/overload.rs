@@ -1,26 +1,10 @@
 //! Behaviour when the origin is overloaded or unavailable.
 
-use std::{
-    sync::{
-        Arc,
-        atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed},
-    },
-    time::Duration,
-};
+use futures_util::future::try_join_all;
+use larder_core::{Change, Store, Update, UpdateError};
+use tokio::{sync::Semaphore, task::JoinHandle, time::sleep_until};
 
-use futures_util::future::BoxFuture;
-use larder_core::{
-    Change, Error, ErrorKind, GroupConfig, LoadError, LoadRequest, Loaded, Loader, Store, Update, UpdateError,
-    peer::Condition,
-    testing::{fake_peer::FakeNetwork, origin::FakeOrigin},
-};
-use tokio::{
-    sync::Semaphore,
-    task::JoinHandle,
-    time::{Instant, sleep, sleep_until},
-};
-
-use crate::Cluster;
+use crate::*;
 
 /// The time the origin needs to process one request.
 const ORIGIN_LATENCY: Duration = Duration::from_millis(200);
@@ -87,8 +71,9 @@ impl Store for BusyOrigin {
     }
 }
 
-fn cluster(nodes: usize, config: &GroupConfig, origin: &Arc<BusyOrigin>) -> Cluster {
-    Cluster::of(nodes).loader(origin.clone()).config(config).start().await
+async fn start(nodes: usize, config: &GroupConfig) -> (Cluster, Arc<BusyOrigin>) {
+    let origin = BusyOrigin::new();
+    (Cluster::of(nodes).loader(origin.clone()).config(config).start().await, origin)
 }
 
 /// The result and latency of one request.
@@ -117,11 +102,7 @@ where
     }
     let mut results = Vec::new();
     for tasks in tasks_by_second {
-        let mut second = Vec::new();
-        for task in tasks {
-            second.push(task.await.unwrap());
-        }
-        results.push(second);
+        results.push(try_join_all(tasks).await.unwrap());
     }
     results
 }
@@ -172,8 +153,7 @@ fn per_node_limit() -> GroupConfig {
 
 /// Asserts that goodput stays near the origin's capacity and that the concurrency limit is never exceeded.
 async fn assert_steady(nodes: usize, config: &GroupConfig, per_second: usize, seconds: usize, timeout: Duration) {
-    let origin = BusyOrigin::new();
-    let cluster = cluster(nodes, config, &origin);
+    let (cluster, origin) = start(nodes, config).await;
     let overload = generate_misses(&cluster, per_second, seconds, timeout, "over").await;
     assert_goodput(&overload, 4, &format!("{nodes} nodes, {per_second} misses a second, {timeout:?} each"));
     assert!(origin.in_flight_max.load(Relaxed) <= ORIGIN_WORKERS, "{:?} at once", origin.in_flight_max);
@@ -181,49 +161,48 @@ async fn assert_steady(nodes: usize, config: &GroupConfig, per_second: usize, se
 
 #[tokio::test(start_paused = true)]
 async fn goodput_holds_under_slight_overload() {
-    assert_steady(3, &shared_budget(), CAPACITY * 12 / 10, 10, Duration::from_secs(1)).await;
-    assert_steady(1, &per_node_limit(), CAPACITY * 12 / 10, 16, Duration::from_secs(10)).await;
+    assert_steady(3, &shared_budget(), CAPACITY * 12 / 10, 10, SECOND).await;
+    assert_steady(1, &per_node_limit(), CAPACITY * 12 / 10, 16, 10 * SECOND).await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn goodput_holds_at_twice_the_origin_capacity() {
-    assert_steady(3, &shared_budget(), CAPACITY * 2, 7, Duration::from_secs(2)).await;
-    assert_steady(1, &per_node_limit(), CAPACITY * 2, 7, Duration::from_secs(10)).await;
+    assert_steady(3, &shared_budget(), CAPACITY * 2, 7, 2 * SECOND).await;
+    assert_steady(1, &per_node_limit(), CAPACITY * 2, 7, 10 * SECOND).await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn goodput_holds_at_ten_times_the_origin_capacity() {
-    assert_steady(3, &shared_budget(), CAPACITY * 10, 6, Duration::from_secs(10)).await;
-    assert_steady(1, &per_node_limit(), CAPACITY * 10, 6, Duration::from_secs(10)).await;
+    assert_steady(3, &shared_budget(), CAPACITY * 10, 6, 10 * SECOND).await;
+    assert_steady(1, &per_node_limit(), CAPACITY * 10, 6, 10 * SECOND).await;
 }
 
 /// Callers that wait for their deadline would use up the clients' connections.
 #[tokio::test(start_paused = true)]
 async fn backlog_from_the_start_of_an_overload_is_answered_within_three_seconds() {
     for (per_second, pool) in [(CAPACITY * 12 / 10, 1_000), (CAPACITY * 2, 1_000), (CAPACITY * 10, 2_000)] {
-        let cluster = cluster(1, &per_node_limit(), &BusyOrigin::new());
-        let connections = Arc::new(tokio::sync::Semaphore::new(pool));
+        let (cluster, _) = start(1, &per_node_limit()).await;
+        let connections = Arc::new(Semaphore::new(pool));
         let get = |place: usize| {
             let (group, connections) = (cluster.groups[0].clone(), connections.clone());
             async move {
                 let _connection = connections.acquire().await.unwrap();
-                group.get(format!("k{place}"), Duration::from_secs(10)).await.map(drop)
+                group.get(format!("k{place}"), 10 * SECOND).await.map(drop)
             }
         };
         let results = send_at_rate(per_second, 5, get).await;
         let slowest = results.iter().flatten().map(|result| result.latency).max().unwrap();
-        assert!(slowest < Duration::from_secs(3), "{per_second} a second: {slowest:?}");
+        assert!(slowest < 3 * SECOND, "{per_second} a second: {slowest:?}");
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn two_seconds_after_an_overload_all_misses_succeed() {
     for (factor, timeout) in [(2, 1), (4, 10)] {
-        let origin = BusyOrigin::new();
-        let cluster = cluster(3, &shared_budget(), &origin);
+        let (cluster, _) = start(3, &shared_budget()).await;
         let overload = generate_misses(&cluster, CAPACITY * factor, 4, Duration::from_secs(timeout), "over");
         let after = async {
-            sleep(Duration::from_secs(4)).await;
+            sleep(4 * SECOND).await;
             generate_misses(&cluster, CAPACITY * 7 / 10, 5, Duration::from_secs(timeout), "after").await
         };
         let (_, after) = tokio::join!(overload, after);
@@ -237,52 +216,36 @@ async fn two_seconds_after_an_overload_all_misses_succeed() {
 
 #[tokio::test(start_paused = true)]
 async fn burst_that_fits_the_deadline_is_not_shed() {
-    let origin = BusyOrigin::new();
-    let cluster = cluster(1, &per_node_limit(), &origin);
-    let keys: Vec<String> = (0..1_000).map(|key| format!("k{key}")).collect();
-    let answers = cluster.groups[0].get_many(&keys, Duration::from_secs(10)).await.unwrap();
+    let (cluster, _) = start(1, &per_node_limit()).await;
+    let keys = numbered_keys(1_000);
+    let answers = cluster.groups[0].get_many(&keys, 10 * SECOND).await.unwrap();
     assert_eq!(answers.iter().filter(|answer| answer.is_ok()).count(), keys.len());
 }
 
 /// There are more callers than origin workers, and each caller sends its next request when the previous one completes.
 #[tokio::test(start_paused = true)]
 async fn closed_loop_callers_are_all_served() {
-    let origin = BusyOrigin::new();
-    let cluster = cluster(1, &per_node_limit(), &origin);
-    let callers: Vec<_> = (0..4 * ORIGIN_WORKERS)
-        .map(|caller| {
-            let group = cluster.groups[0].clone();
-            tokio::spawn(async move {
-                for round in 0..20 {
-                    group.get(format!("{caller}-{round}"), Duration::from_secs(10)).await.unwrap();
-                }
-            })
-        })
-        .collect();
-    for caller in callers {
-        caller.await.unwrap();
-    }
+    let (cluster, _) = start(1, &per_node_limit()).await;
+    let call = async |caller| {
+        for round in 0..20 {
+            cluster.groups[0].get(format!("{caller}-{round}"), 10 * SECOND).await.unwrap();
+        }
+    };
+    join_all((0..4 * ORIGIN_WORKERS).map(call)).await;
 }
 
 /// Writes succeed while loads far exceed the origin's capacity, and writes to one key stay in order.
 #[tokio::test(start_paused = true)]
 async fn writes_are_neither_starved_nor_reordered_under_overload() {
     let origin = BusyOrigin::new();
-    let cluster = Cluster::with_groups(&FakeNetwork::default(), 3, FakeOrigin::new(1), |node| {
-        node.open_group_through("g", shared_budget(), origin.clone(), origin.clone())
-    });
-    let loads = generate_misses(&cluster, CAPACITY * 3, 6, Duration::from_secs(10), "over");
-    let writes = async {
-        let put = |place: usize| {
-            let (group, key) = (cluster.groups[place % 3].clone(), format!("written{}", place % 50));
-            async move {
-                let value = place.to_string().into_bytes().into();
-                group.put(key, value, None, Condition::Always, Duration::from_secs(10)).await.map(drop)
-            }
-        };
-        send_at_rate(60, 6, put).await
+    let cluster = Cluster::of(3).write_through_to(origin.clone()).config(&shared_budget()).start().await;
+    let loads = generate_misses(&cluster, CAPACITY * 3, 6, 10 * SECOND, "over");
+    let put = |place: usize| {
+        let group = cluster.groups[place % 3].clone();
+        let key = format!("written{}", place % 50);
+        async move { group.put(key, place.to_string().into(), None, Condition::Always, 10 * SECOND).await.map(drop) }
     };
-    let (loads, writes) = tokio::join!(loads, writes);
+    let (loads, writes) = tokio::join!(loads, send_at_rate(60, 6, put));
     for (second, results) in writes.iter().enumerate() {
         assert_eq!(count_successes(results), results.len(), "second {second}");
     }
@@ -292,7 +255,7 @@ async fn writes_are_neither_starved_nor_reordered_under_overload() {
     assert!(origin.in_flight_max.load(Relaxed) <= ORIGIN_WORKERS);
     for key in 0..50 {
         let last = cluster.get(0, &format!("written{key}")).await.unwrap();
-        assert_eq!(crate::text(&last), (350 - 50 * usize::from(key >= 10) + key).to_string());
+        assert_eq!(text(&last), (350 - 50 * usize::from(key >= 10) + key).to_string());
     }
 }
 
@@ -301,10 +264,7 @@ async fn writes_are_neither_starved_nor_reordered_under_overload() {
 async fn goodput_of_writes_holds_under_overload() {
     // The number of seconds that the queue needs to fill, and the misses per second beside the writes.
     for (per_second, from, misses) in [(CAPACITY * 12 / 10, 12, 0), (CAPACITY * 2, 4, 0), (CAPACITY, 5, CAPACITY)] {
-        let origin = BusyOrigin::new();
-        let cluster = Cluster::with_groups(&FakeNetwork::default(), 1, FakeOrigin::new(1), |node| {
-            node.open_group_through("g", per_node_limit(), origin.clone(), origin.clone())
-        });
+        let cluster = Cluster::of(1).write_through_to(BusyOrigin::new()).config(&per_node_limit()).start().await;
         let timeout = Duration::from_secs(2);
         let put = |place: usize| {
             let group = cluster.groups[0].clone();
@@ -321,20 +281,18 @@ async fn goodput_of_writes_holds_under_overload() {
 
 #[tokio::test(start_paused = true)]
 async fn budget_that_the_nodes_cannot_divide_evenly_is_used_in_full() {
-    let origin = BusyOrigin::new();
-    let cluster = cluster(3, &GroupConfig { origin_budget: 8, ..GroupConfig::default() }, &origin);
-    generate_misses(&cluster, CAPACITY, 1, Duration::from_secs(1), "over").await;
+    let (cluster, origin) = start(3, &GroupConfig { origin_budget: 8, ..GroupConfig::default() }).await;
+    generate_misses(&cluster, CAPACITY, 1, SECOND, "over").await;
     assert_eq!(origin.in_flight_max.load(Relaxed), 8);
 }
 
 /// An invalidation seals the running load, so the next get starts another one, for which the origin has no room.
 #[tokio::test(start_paused = true)]
 async fn rejected_load_does_not_keep_an_earlier_load_from_being_cached() {
-    let origin = BusyOrigin::new();
-    let cluster = cluster(1, &GroupConfig { origin_concurrency: 1, ..GroupConfig::default() }, &origin);
+    let (cluster, origin) = start(1, &GroupConfig { origin_concurrency: 1, ..GroupConfig::default() }).await;
     let early = cluster.spawn_get(0, "k");
     sleep(ORIGIN_LATENCY / 4).await;
-    cluster.groups[0].invalidate_tags(&["unrelated"], Duration::from_secs(1)).await.unwrap();
+    cluster.groups[0].invalidate_tags(&["unrelated"], SECOND).await.unwrap();
     let error = cluster.groups[0].get("k", ORIGIN_LATENCY / 4).await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Overloaded);
     early.await.unwrap().unwrap();
@@ -346,18 +304,17 @@ async fn rejected_load_does_not_keep_an_earlier_load_from_being_cached() {
 async fn get_working_set(cluster: &Cluster, per_second: usize, seconds: usize) -> Vec<Vec<TimedResult>> {
     let get = |place: usize| {
         let (group, key) = (cluster.groups[0].clone(), format!("known{}", place % 300));
-        async move { group.get(key, Duration::from_secs(10)).await.map(drop) }
+        async move { group.get(key, 10 * SECOND).await.map(drop) }
     };
     send_at_rate(per_second, seconds, get).await
 }
 
 #[tokio::test(start_paused = true)]
 async fn loads_back_off_during_an_origin_outage_and_resume_afterwards() {
-    for stale_if_error in [Duration::ZERO, Duration::from_secs(3_600)] {
-        let origin = BusyOrigin::new();
-        let ttl = Some(Duration::from_secs(1));
+    for stale_if_error in [Duration::ZERO, 3_600 * SECOND] {
+        let ttl = Some(SECOND);
         let config = GroupConfig { stale_if_error, ttl, origin_concurrency: ORIGIN_WORKERS, ..GroupConfig::default() };
-        let cluster = cluster(1, &config, &origin);
+        let (cluster, origin) = start(1, &config).await;
         get_working_set(&cluster, 600, 2).await;
 
         origin.is_unavailable.store(true, Relaxed);
@@ -391,30 +348,10 @@ async fn loads_back_off_during_an_origin_outage_and_resume_afterwards() {
     }
 }
 
-#[tokio::test(start_paused = true)]
-async fn an_error_of_one_key_does_not_make_others_fail() {
-    struct OneBadKeyLoader;
-    impl Loader for OneBadKeyLoader {
-        fn load(&self, request: LoadRequest) -> BoxFuture<'_, Result<Loaded, LoadError>> {
-            let is_bad = request.key.as_bytes() == b"bad";
-            Box::pin(async move { if is_bad { Err("it is on fire".into()) } else { Ok(Loaded::value("well")) } })
-        }
-    }
-    let cluster = Cluster::of(1).loader(Arc::new(OneBadKeyLoader)).start().await;
-    for round in 0..20 {
-        for _ in 0..20 {
-            cluster.get(0, "bad").await.unwrap_err();
-            sleep(Duration::from_millis(10)).await;
-        }
-        cluster.get(0, &format!("good{round}")).await.unwrap();
-    }
-}
-
 /// The origin keeps working on an abandoned load, so releasing its permit early would exceed the concurrency limit.
 #[tokio::test(start_paused = true)]
 async fn abandoned_load_holds_its_permit_until_the_origin_responds() {
-    let origin = BusyOrigin::new();
-    let cluster = cluster(1, &GroupConfig { origin_concurrency: 2, ..GroupConfig::default() }, &origin);
+    let (cluster, origin) = start(1, &GroupConfig { origin_concurrency: 2, ..GroupConfig::default() }).await;
     for place in 0..40 {
         let error = cluster.groups[0].get(format!("k{place}"), Duration::from_millis(20)).await.unwrap_err();
         assert!(error.is_timeout() || error.kind() == ErrorKind::Overloaded);

@@ -1,24 +1,16 @@
 //! An origin that asks for a pause, as with HTTP's `Retry-After`.
 
-use std::{sync::Arc, time::Duration};
-
-use futures_util::future::{BoxFuture, join_all};
-use larder_core::{
-    Error, GroupConfig, LoadError, LoadRequest, Loaded, Loader, Store, Update, UpdateError,
-    peer::Condition,
-    testing::{fake_peer::FakeNetwork, origin::FakeOrigin},
-};
+use larder_core::{Store, Update, UpdateError};
 use parking_lot::Mutex;
-use tokio::time::{Instant, sleep};
 
-use crate::Cluster;
+use crate::*;
 
-const SECOND: Duration = Duration::from_secs(1);
 const PATIENCE: Duration = Duration::from_secs(10);
 const ANSWER_TIME: Duration = Duration::from_millis(200);
 const REFUSAL_TIME: Duration = Duration::from_millis(5);
 
 /// Accepts `limit` requests in any second, and answers the others by asking for `pause`.
+#[derive(Default)]
 struct LimitedOrigin {
     limit: usize,
     pause: Duration,
@@ -30,8 +22,7 @@ struct LimitedOrigin {
 
 impl LimitedOrigin {
     fn new(limit: usize) -> Self {
-        let (accepted, refused) = Default::default();
-        Self { limit, pause: SECOND, batch_len_max: 1, reads_back: false, accepted, refused }
+        Self { limit, pause: SECOND, batch_len_max: 1, ..Self::default() }
     }
 
     async fn request(&self) -> Result<(), Error> {
@@ -82,17 +73,10 @@ impl Store for LimitedOrigin {
     }
 }
 
-fn start(nodes: usize, origin_concurrency: usize, origin: LimitedOrigin) -> (Cluster, Arc<LimitedOrigin>) {
+async fn start(nodes: usize, origin_concurrency: usize, origin: LimitedOrigin) -> (Cluster, Arc<LimitedOrigin>) {
     let origin = Arc::new(origin);
-    let cluster = Cluster::with_groups(&FakeNetwork::default(), nodes, FakeOrigin::new(1), |node| {
-        let config = GroupConfig { origin_concurrency, ..GroupConfig::default() };
-        node.open_group_through("g", config, origin.clone(), origin.clone())
-    });
-    (cluster, origin)
-}
-
-fn keys(count: usize) -> Vec<String> {
-    (0..count).map(|number| format!("k{number}")).collect()
+    let config = GroupConfig { origin_concurrency, ..GroupConfig::default() };
+    (Cluster::of(nodes).write_through_to(origin.clone()).config(&config).start().await, origin)
 }
 
 async fn get_each(cluster: &Cluster, keys: &[String]) -> Vec<Error> {
@@ -104,8 +88,8 @@ async fn get_each(cluster: &Cluster, keys: &[String]) -> Vec<Error> {
 #[tokio::test(start_paused = true)]
 async fn gets_wait_out_every_pause_that_ends_before_their_deadline() {
     for (limit, concurrency, count) in [(5, 2, 20), (5, 32, 30), (30, 200, 200)] {
-        let (cluster, origin) = start(1, concurrency, LimitedOrigin::new(limit));
-        let errors = get_each(&cluster, &keys(count)).await;
+        let (cluster, origin) = start(1, concurrency, LimitedOrigin::new(limit)).await;
+        let errors = get_each(&cluster, &numbered_keys(count)).await;
         assert!(errors.is_empty(), "{} of {count}: {}", errors.len(), errors[0]);
         assert_eq!(origin.accepted.lock().len(), count);
         origin.assert_no_request_in_a_pause();
@@ -114,8 +98,8 @@ async fn gets_wait_out_every_pause_that_ends_before_their_deadline() {
 
 #[tokio::test(start_paused = true)]
 async fn gets_through_another_node_wait_at_the_owner() {
-    let (cluster, origin) = start(3, 2, LimitedOrigin::new(5));
-    let keys = Vec::from_iter(keys(200).into_iter().filter(|key| cluster.owner(key) == 1).take(25));
+    let (cluster, origin) = start(3, 2, LimitedOrigin::new(5)).await;
+    let keys = cluster.keys_owned_by(1, 25);
     let errors = get_each(&cluster, &keys).await;
     assert!(errors.is_empty(), "{}", errors[0]);
     assert_eq!(origin.accepted.lock().len(), 25);
@@ -125,8 +109,8 @@ async fn gets_through_another_node_wait_at_the_owner() {
 #[tokio::test(start_paused = true)]
 async fn batches_wait_out_pauses() {
     for batch_len_max in [1, 4] {
-        let (cluster, origin) = start(1, 2, LimitedOrigin { batch_len_max, ..LimitedOrigin::new(2) });
-        for answer in cluster.groups[0].get_many(&keys(10 * batch_len_max), PATIENCE).await.unwrap() {
+        let (cluster, origin) = start(1, 2, LimitedOrigin { batch_len_max, ..LimitedOrigin::new(2) }).await;
+        for answer in cluster.groups[0].get_many(&numbered_keys(10 * batch_len_max), PATIENCE).await.unwrap() {
             answer.unwrap();
         }
         origin.assert_no_request_in_a_pause();
@@ -136,9 +120,9 @@ async fn batches_wait_out_pauses() {
 #[tokio::test(start_paused = true)]
 async fn writes_and_the_reads_for_their_conditions_wait_out_pauses() {
     for (condition, requests) in [(Condition::Always, 12), (Condition::IfAbsent, 24)] {
-        let (cluster, origin) = start(1, 2, LimitedOrigin::new(5));
+        let (cluster, origin) = start(1, 2, LimitedOrigin::new(5)).await;
         let put = |key| cluster.groups[0].put(key, "v".into(), None, condition, PATIENCE);
-        for result in join_all(keys(12).into_iter().map(put)).await {
+        for result in join_all(numbered_keys(12).into_iter().map(put)).await {
             result.unwrap();
         }
         assert_eq!(origin.accepted.lock().len(), requests);
@@ -148,7 +132,7 @@ async fn writes_and_the_reads_for_their_conditions_wait_out_pauses() {
 
 #[tokio::test(start_paused = true)]
 async fn refused_read_after_a_write_begins_a_pause() {
-    let (cluster, origin) = start(1, 2, LimitedOrigin { reads_back: true, ..LimitedOrigin::new(1) });
+    let (cluster, origin) = start(1, 2, LimitedOrigin { reads_back: true, ..LimitedOrigin::new(1) }).await;
     cluster.groups[0].put("k", "v".into(), None, Condition::Always, PATIENCE).await.unwrap();
     sleep(REFUSAL_TIME).await;
     cluster.groups[0].get("k", PATIENCE).await.unwrap();
@@ -157,9 +141,9 @@ async fn refused_read_after_a_write_begins_a_pause() {
 
 #[tokio::test(start_paused = true)]
 async fn request_fails_at_once_if_the_pause_outlasts_its_deadline() {
-    let (cluster, origin) = start(1, 2, LimitedOrigin { pause: 2 * PATIENCE, ..LimitedOrigin::new(0) });
+    let (cluster, origin) = start(1, 2, LimitedOrigin { pause: 2 * PATIENCE, ..LimitedOrigin::new(0) }).await;
     let began = Instant::now();
-    let mut errors = get_each(&cluster, &keys(10)).await;
+    let mut errors = get_each(&cluster, &numbered_keys(10)).await;
     errors.push(cluster.groups[0].put("k", "v".into(), None, Condition::Always, PATIENCE).await.unwrap_err());
     assert_eq!((errors.len(), origin.refused.lock().len()), (11, 2));
     assert!(errors.iter().all(|error| error.is_origin() && error.retry_after() > Some(PATIENCE)), "{errors:?}");
@@ -169,8 +153,8 @@ async fn request_fails_at_once_if_the_pause_outlasts_its_deadline() {
 #[tokio::test(start_paused = true)]
 async fn origin_that_refuses_everything_gets_one_request_after_each_pause() {
     for (pause, pauses) in [(SECOND, 9), (Duration::ZERO, 40)] {
-        let (cluster, origin) = start(1, 32, LimitedOrigin { pause, ..LimitedOrigin::new(0) });
-        assert_eq!(get_each(&cluster, &keys(100)).await.len(), 100);
+        let (cluster, origin) = start(1, 32, LimitedOrigin { pause, ..LimitedOrigin::new(0) }).await;
+        assert_eq!(get_each(&cluster, &numbered_keys(100)).await.len(), 100);
         let later_requests = origin.refused.lock().len() - 32;
         assert!((pauses - 2..=pauses).contains(&later_requests), "{later_requests} with pauses of {pause:?}");
     }

@@ -1,21 +1,9 @@
-//! A batch mixes keys from different clients, so one failing key must not fail the others.
+//! A batch mixes keys from different clients, so one failing or slow key must not affect the others.
 
-use std::{
-    sync::{
-        Arc,
-        atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed},
-    },
-    time::Duration,
-};
-
-use futures_util::future::{BoxFuture, join_all};
-use larder_core::{GroupConfig, LoadError, LoadRequest, Loaded, Loader};
-use tokio::time::timeout;
-
-use crate::{Cluster, TIMEOUT};
+use crate::*;
 
 /// A loader that fails a whole batch if any key starts with `bad`, without identifying the key. Fails every batch if
-/// `is_unavailable` is set.
+/// `is_unavailable` is set. A batch with the key `slow` takes two seconds.
 #[derive(Default)]
 struct BatchFailingLoader {
     requests: AtomicUsize,
@@ -26,13 +14,12 @@ struct BatchFailingLoader {
 impl BatchFailingLoader {
     async fn load_batch(&self, requests: &[LoadRequest]) -> Result<Vec<Result<Loaded, LoadError>>, LoadError> {
         self.requests.fetch_add(1, Relaxed);
-        tokio::time::sleep(self.latency).await;
-        if self.is_unavailable.load(Relaxed)
-            || requests.iter().any(|request| request.key.as_bytes().starts_with(b"bad"))
-        {
+        let has_key = |prefix: &[u8]| requests.iter().any(|request| request.key.as_bytes().starts_with(prefix));
+        sleep(if has_key(b"slow") { 2 * SECOND } else { self.latency }).await;
+        if self.is_unavailable.load(Relaxed) || has_key(b"bad") {
             return Err("a row can't be read".into());
         }
-        Ok(requests.iter().map(|request| Ok(Loaded::value(request.key.as_bytes().to_vec()))).collect())
+        Ok(requests.iter().map(|_| Ok(Loaded::value("v"))).collect())
     }
 }
 
@@ -45,12 +32,9 @@ impl Loader for BatchFailingLoader {
         100
     }
 
-    fn load_many(
-        &self,
-        requests: Vec<LoadRequest>,
-    ) -> BoxFuture<'_, Result<Vec<Result<Loaded, LoadError>>, LoadError>> {
-        assert!(requests.len() > 1, "a single key goes to `load`");
-        Box::pin(async move { self.load_batch(&requests).await })
+    fn load_many(&self, keys: Vec<LoadRequest>) -> BoxFuture<'_, Result<Vec<Result<Loaded, LoadError>>, LoadError>> {
+        assert!(keys.len() > 1, "a single key goes to `load`");
+        Box::pin(async move { self.load_batch(&keys).await })
     }
 }
 
@@ -65,7 +49,7 @@ async fn failed_keys_and_request_count(origin: BatchFailingLoader, keys: &[Strin
 #[tokio::test(start_paused = true)]
 async fn only_the_bad_key_fails_at_any_position_in_the_batch() {
     for at in [0, 1, 50, 98, 99] {
-        let mut keys: Vec<String> = (0..100).map(|key| format!("k{key}")).collect();
+        let mut keys = numbered_keys(100);
         keys[at] = "bad".to_owned();
         let (failed, requests) = failed_keys_and_request_count(BatchFailingLoader::default(), &keys).await;
         assert_eq!(failed, ["bad"], "at {at}");
@@ -112,12 +96,9 @@ async fn keys_that_have_loaded_do_not_wait_for_the_rest_of_their_batch() {
 
 #[tokio::test(start_paused = true)]
 async fn batch_is_not_retried_per_key_if_all_keys_fail() {
-    let keys: Vec<String> = (0..100).map(|key| format!("k{key}")).collect();
-    let (failed, requests) = failed_keys_and_request_count(
-        BatchFailingLoader { is_unavailable: true.into(), ..BatchFailingLoader::default() },
-        &keys,
-    )
-    .await;
+    let keys = numbered_keys(100);
+    let origin = BatchFailingLoader { is_unavailable: true.into(), ..BatchFailingLoader::default() };
+    let (failed, requests) = failed_keys_and_request_count(origin, &keys).await;
     assert_eq!(failed.len(), keys.len());
     assert!(requests <= 10, "{requests} requests");
 }
@@ -126,7 +107,7 @@ async fn batch_is_not_retried_per_key_if_all_keys_fail() {
 #[tokio::test(start_paused = true)]
 async fn small_batch_is_not_retried_per_key_if_all_keys_fail() {
     for len in [2, 8, 12, 17, 25, 31, 32, 33, 64] {
-        let keys: Vec<String> = (0..len).map(|key| format!("k{key}")).collect();
+        let keys = numbered_keys(len);
         let origin = BatchFailingLoader { is_unavailable: true.into(), ..BatchFailingLoader::default() };
         let (failed, requests) = failed_keys_and_request_count(origin, &keys).await;
         assert_eq!(failed, keys);
@@ -145,7 +126,7 @@ async fn batches_probe_an_unavailable_origin_with_single_requests() {
         let (before, mut found) = (origin.requests.load(Relaxed), 0);
         for _ in 0..10 * seconds {
             found = cluster.groups[0].get_many(&keys, TIMEOUT).await.unwrap().iter().flatten().count();
-            tokio::time::sleep(Duration::from_millis(100)).await;
+            sleep(Duration::from_millis(100)).await;
         }
         (origin.requests.load(Relaxed) - before, found)
     };
@@ -171,43 +152,36 @@ async fn running_batches_stop_when_the_origin_is_known_to_be_down() {
         origin.is_unavailable.store(true, Relaxed);
     };
     let batches = async {
-        tokio::time::sleep(latency / 2).await;
-        timeout(Duration::from_secs(4), join_all((0..8).map(get_many))).await.unwrap()
+        sleep(latency / 2).await;
+        timeout(4 * SECOND, join_all((0..8).map(get_many))).await.unwrap()
     };
     let ((), batches) = tokio::join!(last_success, batches);
     assert!(batches.iter().flatten().all(Result::is_err));
     let requests = origin.requests.load(Relaxed);
-    tokio::time::sleep(Duration::from_secs(5)).await;
+    sleep(5 * SECOND).await;
     assert_eq!(origin.requests.load(Relaxed), requests);
 }
 
 /// Retries of the halves of a failed batch share the deadline of the original request.
 #[tokio::test(start_paused = true)]
 async fn batch_bisection_ends_within_one_hard_timeout() {
-    async fn fail_slowly<T>() -> Result<T, LoadError> {
-        tokio::time::sleep(Duration::from_millis(900)).await;
-        Err("a row can't be read".into())
-    }
-    struct SlowFailingLoader;
-    impl Loader for SlowFailingLoader {
-        fn load(&self, _request: LoadRequest) -> BoxFuture<'_, Result<Loaded, LoadError>> {
-            Box::pin(fail_slowly())
-        }
-        fn batch_len_max(&self) -> usize {
-            100
-        }
-        fn load_many(
-            &self,
-            _requests: Vec<LoadRequest>,
-        ) -> BoxFuture<'_, Result<Vec<Result<Loaded, LoadError>>, LoadError>> {
-            Box::pin(fail_slowly())
-        }
-    }
-    let config = GroupConfig { hard_timeout: Duration::from_secs(2), ..GroupConfig::default() };
-    let cluster = Cluster::of(1).loader(Arc::new(SlowFailingLoader)).config(&config).start().await;
-    let keys: Vec<String> = (0..100).map(|key| format!("k{key}")).collect();
-    let start = tokio::time::Instant::now();
+    let origin = BatchFailingLoader { latency: Duration::from_millis(900), ..BatchFailingLoader::default() };
+    let config = GroupConfig { hard_timeout: 2 * SECOND, ..GroupConfig::default() };
+    let cluster = Cluster::of(1).loader(Arc::new(origin)).config(&config).start().await;
+    let keys = Vec::from_iter((0..100).map(|number| format!("bad{number}")));
+    let start = Instant::now();
     let answers = cluster.groups[0].get_many(&keys, TIMEOUT).await.unwrap();
     assert!(answers.iter().all(Result::is_err));
     assert_eq!(start.elapsed(), config.hard_timeout);
+}
+
+#[tokio::test(start_paused = true)]
+async fn slow_row_does_not_hold_up_the_callers_that_share_its_request() {
+    let origin = BatchFailingLoader { latency: Duration::from_millis(10), ..BatchFailingLoader::default() };
+    let cluster = Cluster::of(1).loader(Arc::new(origin)).start().await;
+    let spawn_gets = |prefix: &str| Vec::from_iter((0..20).map(|it| cluster.spawn_get(0, &format!("{prefix}{it}"))));
+    let (start, before, slow, after) = (Instant::now(), spawn_gets("a"), cluster.spawn_get(0, "slow"), spawn_gets("b"));
+    assert_all_return(before.into_iter().chain(after), "v").await;
+    assert!(start.elapsed() < Duration::from_millis(200), "{:?}", start.elapsed());
+    assert_all_return([slow], "v").await;
 }

@@ -1,20 +1,11 @@
 //! A value that its origin meant for one caller reaches only that caller (G8).
 
-use std::{
-    collections::HashSet,
-    sync::{
-        Arc,
-        atomic::{AtomicUsize, Ordering},
-    },
-    time::Duration,
-};
+use std::collections::HashSet;
 
-use futures_util::future::{BoxFuture, join_all};
-use larder_core::{Answer, GroupConfig, LoadError, LoadRequest, Loaded, Loader, Outcome, Reuse, Value};
+use larder_core::Reuse;
 use parking_lot::Mutex;
-use tokio::time::{Instant, sleep};
 
-use crate::{Cluster, TIMEOUT, text};
+use crate::*;
 
 const LOAD_TIME: Duration = Duration::from_millis(100);
 const CALLERS: usize = 30;
@@ -28,7 +19,7 @@ struct TicketOrigin {
 impl Loader for TicketOrigin {
     fn load(&self, _: LoadRequest) -> BoxFuture<'_, Result<Loaded, LoadError>> {
         Box::pin(async {
-            let (number, ttl) = (self.loads.fetch_add(1, Ordering::Relaxed), *self.ttl.lock());
+            let (number, ttl) = (self.loads.fetch_add(1, Relaxed), *self.ttl.lock());
             sleep(LOAD_TIME).await;
             let value = Value::from(number.to_string()).with_reuse(Reuse { no_store: true, ..Reuse::default() });
             Ok(Loaded::value(value).with_ttl(ttl))
@@ -36,7 +27,7 @@ impl Loader for TicketOrigin {
     }
 }
 
-fn start(config: &GroupConfig) -> (Cluster, Arc<TicketOrigin>) {
+async fn start(config: &GroupConfig) -> (Cluster, Arc<TicketOrigin>) {
     let origin = Arc::new(TicketOrigin { loads: AtomicUsize::new(0), ttl: Mutex::default() });
     (Cluster::of(3).loader(origin.clone()).config(config).start().await, origin)
 }
@@ -54,21 +45,21 @@ async fn burst(cluster: &Cluster, nodes: &[usize]) -> (usize, u128) {
 
 #[tokio::test(start_paused = true)]
 async fn each_caller_gets_its_own_value_and_later_callers_wait_for_no_other() {
-    let (cluster, origin) = start(&GroupConfig::default());
+    let (cluster, origin) = start(&GroupConfig::default()).await;
     // The first callers can be turned away twice: their shared request at the owner, and then they at their own node.
     assert_eq!(burst(&cluster, &[0, 1, 2]).await, (CALLERS, 3));
     assert_eq!(burst(&cluster, &[0, 1, 2]).await, (CALLERS, 1));
-    assert_eq!(origin.loads.load(Ordering::Relaxed), 2 * CALLERS);
+    assert_eq!(origin.loads.load(Relaxed), 2 * CALLERS);
     assert!(cluster.groups.iter().all(|group| group.stats().loads_deduped.sum() == 0));
 }
 
 #[tokio::test(start_paused = true)]
 async fn get_many_and_stand_ins_share_no_private_value() {
     for is_owner_down in [false, true] {
-        let (cluster, _origin) = start(&GroupConfig::default());
+        let (cluster, _origin) = start(&GroupConfig::default()).await;
         let [owner, stand_in, third] = cluster.roles("k");
         if is_owner_down {
-            cluster.block(owner);
+            cluster.power_off(owner);
         }
         let nodes = [if is_owner_down { stand_in } else { owner }, stand_in, third];
         let get_many = async |node: usize| cluster.groups[node].get_many(&["k"; 4], TIMEOUT).await.unwrap();
@@ -79,7 +70,7 @@ async fn get_many_and_stand_ins_share_no_private_value() {
 
 #[tokio::test(start_paused = true)]
 async fn callers_share_loads_again_after_a_value_that_is_not_private() {
-    let (cluster, origin) = start(&GroupConfig::default());
+    let (cluster, origin) = start(&GroupConfig::default()).await;
     let owner = cluster.owner("k");
     burst(&cluster, &[owner]).await;
     // A ttl that the load outlasts does not make a value private.
@@ -90,7 +81,8 @@ async fn callers_share_loads_again_after_a_value_that_is_not_private() {
 
 #[tokio::test(start_paused = true)]
 async fn private_value_of_a_refresh_is_never_served_stale() {
-    let (cluster, origin) = start(&GroupConfig { stale_while_revalidate: 100 * TIMEOUT, ..GroupConfig::default() });
+    let (cluster, origin) =
+        start(&GroupConfig { stale_while_revalidate: 100 * TIMEOUT, ..GroupConfig::default() }).await;
     *origin.ttl.lock() = TIMEOUT;
     cluster.get(0, "k").await.unwrap();
     *origin.ttl.lock() = Duration::ZERO;

@@ -1,37 +1,22 @@
 //! Expiry, stale reads and refreshes at the owner.
 
-use std::{
-    future::ready,
-    sync::{
-        Arc,
-        atomic::{AtomicUsize, Ordering},
-    },
-    time::Duration,
-};
+use larder_core::{Found, Reuse, testing::origin::FakeOriginMode};
 
-use futures_util::future::BoxFuture;
-use larder_core::{
-    ErrorKind, Found, GroupConfig, LoadError, LoadRequest, Loaded, Loader, Outcome, Reuse, Value,
-    peer::Condition,
-    testing::origin::{FakeOrigin, FakeOriginMode},
-};
-use tokio::time::advance;
-
-use crate::{Cluster, TIMEOUT, run_ready_tasks, text};
+use crate::*;
 
 fn config() -> GroupConfig {
-    GroupConfig { ttl: Some(Duration::from_secs(10)), ttl_jitter: 0.0, ..GroupConfig::default() }
+    with_exact_ttl(10 * SECOND)
 }
 
-fn single_node(config: &GroupConfig) -> Cluster {
+async fn single_node(config: &GroupConfig) -> Cluster {
     Cluster::of(1).loading().config(config).start().await
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_value_is_served_until_its_ttl_and_not_beyond() {
-    let cluster = single_node(&config());
+    let cluster = single_node(&config()).await;
     let first = cluster.get(0, "k").await.unwrap();
-    assert_eq!(first.ttl_left, Some(Duration::from_secs(10)));
+    assert_eq!(first.ttl_left, Some(10 * SECOND));
     advance(Duration::from_millis(9_999)).await;
     let hit = cluster.get(0, "k").await.unwrap();
     assert_eq!(hit.ttl_left, Some(Duration::from_millis(1)));
@@ -44,76 +29,73 @@ async fn a_value_is_served_until_its_ttl_and_not_beyond() {
 /// A load that returns the same bytes keeps the version, as long as the old entry is still in the store (V3).
 #[tokio::test(start_paused = true)]
 async fn reloading_identical_bytes_keeps_the_version() {
-    let cluster = single_node(&GroupConfig { stale_if_error: Duration::from_secs(60), ..config() });
+    let cluster = single_node(&GroupConfig { stale_if_error: 60 * SECOND, ..config() }).await;
     let first = cluster.get(0, "k").await.unwrap();
-    advance(Duration::from_secs(11)).await;
+    advance(11 * SECOND).await;
     let second = cluster.get(0, "k").await.unwrap();
     assert_eq!(second.version, first.version);
     assert!(second.load_start > first.load_start);
     cluster.origin.change("k");
-    advance(Duration::from_secs(11)).await;
+    advance(11 * SECOND).await;
     assert!(cluster.get(0, "k").await.unwrap().version > first.version);
 }
 
 #[tokio::test(start_paused = true)]
 async fn stale_while_revalidate_serves_the_old_value_and_refreshes_once() {
-    let cluster = single_node(&GroupConfig { stale_while_revalidate: Duration::from_secs(5), ..config() });
+    let cluster = single_node(&GroupConfig { stale_while_revalidate: 5 * SECOND, ..config() }).await;
     cluster.get(0, "k").await.unwrap();
     cluster.origin.change("k");
     cluster.origin.close_gate();
-    advance(Duration::from_secs(12)).await;
+    advance(12 * SECOND).await;
     for _ in 0..10 {
         let stale = cluster.get(0, "k").await.unwrap();
-        assert_eq!((text(&stale), stale.outcome), ("k=0", Outcome::Stale { by: Duration::from_secs(2) }));
+        assert_eq!((text(&stale), stale.outcome), ("k=0", Outcome::Stale { by: 2 * SECOND }));
     }
     cluster.origin.wait_for_requests(2).await;
     cluster.origin.let_through(1);
     run_ready_tasks().await;
     assert_eq!(text(&cluster.get(0, "k").await.unwrap()), "k=1");
     assert_eq!(cluster.origin.loads("k"), 2);
-    advance(Duration::from_secs(16)).await;
+    advance(16 * SECOND).await;
     cluster.origin.let_through(1);
     assert!(matches!(cluster.get(0, "k").await.unwrap().outcome, Outcome::Miss { .. }), "the window is over");
 }
 
 #[tokio::test(start_paused = true)]
 async fn stale_if_error_serves_the_old_value_when_the_origin_fails() {
-    let cluster = single_node(&GroupConfig { stale_if_error: Duration::from_secs(60), ..config() });
+    let cluster = single_node(&GroupConfig { stale_if_error: 60 * SECOND, ..config() }).await;
     cluster.get(0, "k").await.unwrap();
     cluster.origin.set_mode(FakeOriginMode::Failing);
-    advance(Duration::from_secs(30)).await;
+    advance(30 * SECOND).await;
     let stale = cluster.get(0, "k").await.unwrap();
-    assert_eq!((text(&stale), stale.outcome), ("k=0", Outcome::Stale { by: Duration::from_secs(20) }));
+    assert_eq!((text(&stale), stale.outcome), ("k=0", Outcome::Stale { by: 20 * SECOND }));
     assert_eq!(stale.ttl_left, Some(Duration::ZERO));
-    advance(Duration::from_secs(41)).await;
+    advance(41 * SECOND).await;
     assert_eq!(cluster.get(0, "k").await.unwrap_err().kind(), ErrorKind::Origin);
 }
 
 /// A value that was overwritten, deleted or invalidated must not be used as a stale fallback (P6).
 #[tokio::test(start_paused = true)]
 async fn deleted_value_is_never_served_stale() {
-    let cluster = single_node(&GroupConfig { stale_if_error: Duration::from_secs(60), ..config() });
+    let cluster = single_node(&GroupConfig { stale_if_error: 60 * SECOND, ..config() }).await;
     cluster.get(0, "k").await.unwrap();
-    advance(Duration::from_secs(11)).await;
+    advance(11 * SECOND).await;
     cluster.origin.set_mode(FakeOriginMode::Failing);
-    cluster.origin.close_gate();
-    let get = cluster.spawn_get(0, "k");
-    cluster.origin.wait_for_requests(2).await;
-    cluster.groups[0].delete("k", Condition::Always, TIMEOUT).await.unwrap();
+    let get = get_at_gate(&cluster, 0, "k").await;
+    cluster.delete(0, "k").await.unwrap();
     cluster.origin.let_through(1);
     assert_eq!(get.await.unwrap().unwrap_err().kind(), ErrorKind::Origin);
 }
 
 #[tokio::test(start_paused = true)]
 async fn soft_timeout_serves_the_old_value_while_the_load_continues() {
-    let config =
-        GroupConfig { stale_if_error: Duration::from_secs(60), soft_timeout: Duration::from_millis(100), ..config() };
-    let cluster = single_node(&config);
+    let config = GroupConfig { stale_if_error: 60 * SECOND, soft_timeout: Duration::from_millis(100), ..config() };
+    let cluster = single_node(&config).await;
     cluster.get(0, "k").await.unwrap();
     cluster.origin.change("k");
     cluster.origin.close_gate();
-    advance(Duration::from_secs(11)).await;
-    let start = tokio::time::Instant::now();
+    advance(11 * SECOND).await;
+    let start = Instant::now();
     assert_eq!(text(&cluster.get(0, "k").await.unwrap()), "k=0");
     assert_eq!(start.elapsed(), Duration::from_millis(100));
     cluster.origin.let_through(1);
@@ -124,7 +106,7 @@ async fn soft_timeout_serves_the_old_value_while_the_load_continues() {
 
 #[tokio::test(start_paused = true)]
 async fn refresh_ahead_reloads_a_used_value_before_it_expires() {
-    let cluster = single_node(&GroupConfig { refresh_ahead: 0.8, ..config() });
+    let cluster = single_node(&GroupConfig { refresh_ahead: 0.8, ..config() }).await;
     cluster.get(0, "k").await.unwrap();
     advance(Duration::from_millis(7_900)).await;
     cluster.get(0, "k").await.unwrap();
@@ -134,37 +116,29 @@ async fn refresh_ahead_reloads_a_used_value_before_it_expires() {
     assert!(matches!(cluster.get(0, "k").await.unwrap().outcome, Outcome::Hit(_)));
     run_ready_tasks().await;
     assert_eq!(cluster.origin.loads("k"), 2);
-    advance(Duration::from_secs(5)).await;
+    advance(5 * SECOND).await;
     assert!(matches!(cluster.get(0, "k").await.unwrap().outcome, Outcome::Hit(_)), "it was renewed");
 }
 
 #[tokio::test(start_paused = true)]
 async fn jitter_only_shortens_the_ttl() {
-    let cluster = single_node(&GroupConfig { ttl_jitter: 0.5, ..config() });
+    let cluster = single_node(&GroupConfig { ttl_jitter: 0.5, ..config() }).await;
     let mut shortest = Duration::MAX;
     for n in 0..100 {
         let left = cluster.get(0, &format!("k{n}")).await.unwrap().ttl_left.unwrap();
-        assert!((Duration::from_secs(5)..=Duration::from_secs(10)).contains(&left), "{left:?}");
+        assert!((Duration::from_secs(5)..=10 * SECOND).contains(&left), "{left:?}");
         shortest = shortest.min(left);
     }
-    assert!(shortest < Duration::from_secs(7));
-}
-
-/// A loader that sets its own TTL on every value.
-struct TtlLoader;
-
-impl Loader for TtlLoader {
-    fn load(&self, _: LoadRequest) -> BoxFuture<'_, Result<Loaded, LoadError>> {
-        Box::pin(ready(Ok(Loaded::value("v").with_ttl(Duration::from_secs(10)))))
-    }
+    assert!(shortest < 7 * SECOND);
 }
 
 #[tokio::test(start_paused = true)]
 async fn jitter_applies_to_group_and_origin_ttls_but_not_to_client_ttls() {
     let ten = Duration::from_secs(10);
-    let cluster = single_node(&config());
+    let cluster = single_node(&config()).await;
+    let origin = RevalidatingLoader::new(Some(ten), Reuse::default(), false);
     let open = |name, config: GroupConfig, loader| cluster.nodes[0].open_group(name, config, loader).unwrap();
-    let limited = open("limited", GroupConfig { ttl_jitter: 0.5, ttl: None, ..config() }, Some(Arc::new(TtlLoader)));
+    let limited = open("limited", GroupConfig { ttl_jitter: 0.5, ttl: None, ..config() }, Some(origin));
     let plain = open("plain", GroupConfig { ttl_jitter: 0.5, ..config() }, None);
     let (mut by_origin, mut by_group) = (Duration::MAX, Duration::MAX);
     for n in 0..100 {
@@ -182,26 +156,24 @@ async fn jitter_applies_to_group_and_origin_ttls_but_not_to_client_ttls() {
 /// The entry may be removed from the store while the origin is revalidating it.
 #[tokio::test(start_paused = true)]
 async fn revalidation_returns_the_value_even_if_it_was_dropped_meanwhile() {
-    let cluster = single_node(&GroupConfig { stale_if_error: Duration::from_secs(60), ..config() });
+    let cluster = single_node(&GroupConfig { stale_if_error: 60 * SECOND, ..config() }).await;
     cluster.origin.set_mode(FakeOriginMode::Validating);
     let first = cluster.get(0, "k").await.unwrap();
-    advance(Duration::from_secs(11)).await;
+    advance(11 * SECOND).await;
     assert_eq!(cluster.get(0, "k").await.unwrap().version, first.version);
-    advance(Duration::from_secs(11)).await;
-    cluster.origin.close_gate();
-    let get = cluster.spawn_get(0, "k");
-    cluster.origin.wait_for_requests(3).await;
-    cluster.groups[0].delete("k", Condition::Always, TIMEOUT).await.unwrap();
+    advance(11 * SECOND).await;
+    let get = get_at_gate(&cluster, 0, "k").await;
+    cluster.delete(0, "k").await.unwrap();
     cluster.origin.let_through(1);
     assert_eq!(text(&get.await.unwrap().unwrap()), "k=0");
 }
 
 #[tokio::test(start_paused = true)]
 async fn value_removed_at_the_origin_is_not_served_stale() {
-    let config = GroupConfig { stale_if_error: Duration::from_secs(60), negative_ttl: Duration::ZERO, ..config() };
-    let cluster = single_node(&config);
+    let config = GroupConfig { stale_if_error: 60 * SECOND, negative_ttl: Duration::ZERO, ..config() };
+    let cluster = single_node(&config).await;
     cluster.get(0, "k").await.unwrap();
-    advance(Duration::from_secs(11)).await;
+    advance(11 * SECOND).await;
     cluster.origin.set_mode(FakeOriginMode::Empty);
     assert_eq!(cluster.get(0, "k").await.unwrap().value, None);
     cluster.origin.set_mode(FakeOriginMode::Failing);
@@ -214,16 +186,12 @@ struct RevalidatingLoader {
     reuse: Reuse,
     ttl: Option<Duration>,
     fails: bool,
-    validated: AtomicUsize,
+    revalidations: AtomicUsize,
 }
 
 impl RevalidatingLoader {
     fn new(ttl: Option<Duration>, reuse: Reuse, fails: bool) -> Arc<Self> {
-        Arc::new(Self { reuse, ttl, fails, validated: AtomicUsize::new(0) })
-    }
-
-    fn revalidations(&self) -> usize {
-        self.validated.load(Ordering::Relaxed)
+        Arc::new(Self { reuse, ttl, fails, revalidations: AtomicUsize::new(0) })
     }
 }
 
@@ -233,7 +201,7 @@ impl Loader for RevalidatingLoader {
             let found = match request.previous {
                 Some(_) if self.fails => return Err("it is on fire".into()),
                 Some(_) => {
-                    self.validated.fetch_add(1, Ordering::Relaxed);
+                    self.revalidations.fetch_add(1, Relaxed);
                     Found::Unchanged
                 }
                 None => Found::Value(Value::from("v").with_validator("1").with_reuse(self.reuse)),
@@ -243,24 +211,20 @@ impl Loader for RevalidatingLoader {
     }
 }
 
-fn cluster_with_loader(config: &GroupConfig, loader: &Arc<RevalidatingLoader>) -> Cluster {
-    Cluster::of(1).loader(loader.clone()).config(config).start().await
-}
-
 #[tokio::test(start_paused = true)]
 async fn expired_value_is_revalidated_even_without_a_stale_window() {
     let origin = RevalidatingLoader::new(None, Reuse::default(), false);
-    let cluster = cluster_with_loader(&config(), &origin);
+    let cluster = Cluster::of(1).loader(origin.clone()).config(&config()).start().await;
     let first = cluster.get(0, "k").await.unwrap();
     for validated in 1..=3 {
-        advance(Duration::from_secs(300)).await;
+        advance(300 * SECOND).await;
         let again = cluster.get(0, "k").await.unwrap();
         assert!(matches!(again.outcome, Outcome::Miss { .. }), "{again:?}");
-        assert_eq!((again.version, origin.revalidations()), (first.version, validated));
+        assert_eq!((again.version, origin.revalidations.load(Relaxed)), (first.version, validated));
     }
-    advance(Duration::from_secs(611)).await;
+    advance(611 * SECOND).await;
     cluster.get(0, "k").await.unwrap();
-    assert_eq!(origin.revalidations(), 3, "it is not kept for ever");
+    assert_eq!(origin.revalidations.load(Relaxed), 3, "it is not kept for ever");
 }
 
 #[tokio::test(start_paused = true)]
@@ -268,43 +232,39 @@ async fn no_cache_value_is_stored_only_for_revalidation() {
     let no_cache = Reuse { clients_keep: Some(Duration::ZERO), ..Reuse::default() };
     for (reuse, expected) in [(no_cache, 2), (Reuse { no_store: true, ..no_cache }, 0), (Reuse::default(), 0)] {
         let origin = RevalidatingLoader::new(Some(Duration::ZERO), reuse, false);
-        let cluster = cluster_with_loader(&config(), &origin);
+        let cluster = Cluster::of(1).loader(origin.clone()).config(&config()).start().await;
         for _ in 0..3 {
             let answer = cluster.get(0, "k").await.unwrap();
             assert!(matches!(answer.outcome, Outcome::Miss { .. }), "{answer:?}");
         }
-        assert_eq!(origin.revalidations(), expected, "{reuse:?}");
+        assert_eq!(origin.revalidations.load(Relaxed), expected, "{reuse:?}");
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn origin_stale_windows_override_the_group_config() {
-    let window = |seconds| Some(Duration::from_secs(seconds));
-    let group = |seconds| GroupConfig {
-        stale_while_revalidate: Duration::from_secs(seconds),
-        stale_if_error: Duration::from_secs(seconds),
-        ..config()
-    };
+    let group = |window| GroupConfig { stale_while_revalidate: window, stale_if_error: window, ..config() };
+    let window = |seconds: u32| Some(seconds * SECOND);
     let while_revalidating =
         Reuse { stale_while_revalidate: window(20), stale_if_error: window(0), ..Reuse::default() };
     let if_error = Reuse { stale_while_revalidate: window(0), stale_if_error: window(20), ..Reuse::default() };
     let never = Reuse { stale_while_revalidate: window(0), stale_if_error: window(0), ..Reuse::default() };
     for (config, reuse, is_stale) in [
-        (group(0), while_revalidating, true),
-        (group(0), if_error, true),
-        (group(0), Reuse::default(), false),
-        (group(60), never, false),
-        (group(60), Reuse::default(), true),
+        (group(Duration::ZERO), while_revalidating, true),
+        (group(Duration::ZERO), if_error, true),
+        (group(Duration::ZERO), Reuse::default(), false),
+        (group(60 * SECOND), never, false),
+        (group(60 * SECOND), Reuse::default(), true),
     ] {
         let origin = RevalidatingLoader::new(None, reuse, true);
-        let cluster = cluster_with_loader(&config, &origin);
+        let cluster = Cluster::of(1).loader(origin).config(&config).start().await;
         cluster.get(0, "k").await.unwrap();
-        advance(Duration::from_secs(25)).await;
+        advance(25 * SECOND).await;
         let answer = cluster.get(0, "k").await;
         assert_eq!(answer.is_ok(), is_stale, "{reuse:?}: {answer:?}");
         assert!(answer.is_err() || matches!(answer.unwrap().outcome, Outcome::Stale { .. }));
-        if config == group(0) {
-            advance(Duration::from_secs(10)).await;
+        if config == group(Duration::ZERO) {
+            advance(10 * SECOND).await;
             cluster.get(0, "k").await.unwrap_err();
         }
     }
