@@ -187,8 +187,8 @@ mod manual {
     #[cfg(feature = "axum")]
     #[doc = include_str!("../../../docs/library/axum.md")]
     mod axum {}
-    #[doc = include_str!("../tests/embedded/programs_0_1_1/manual.md")]
-    mod release_0_1_1 {}
+    #[doc = include_str!("../tests/embedded/programs_0_2_0/manual.md")]
+    mod release_0_2_0 {}
 }
 
 pub use bytesize::ByteSize;

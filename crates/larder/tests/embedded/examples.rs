@@ -1,4 +1,4 @@
-//! Runs the programs in `examples/`, which cargo builds along with the tests, and their frozen copies of 0.1.1.
+//! Runs the programs in `examples/`, which cargo builds along with the tests, and their frozen copies of 0.2.0.
 
 use std::{env, fs, path::Path, process::Stdio};
 
@@ -10,7 +10,7 @@ use tokio::{
     process::{Child, Command},
 };
 
-use super::{programs_0_1_1::HARNESS_OUTPUT, *};
+use super::{programs_0_2_0::HARNESS_OUTPUT, *};
 
 /// Each file of an example should fit on two screens.
 const LINES_MAX: usize = 79;
@@ -34,7 +34,7 @@ impl Edition {
                     path.unwrap_or_else(|| panic!("{name} is not built: run `cargo build --examples --all-features`")),
                 )
             }
-            Self::Frozen => programs_0_1_1::example(name),
+            Self::Frozen => programs_0_2_0::example(name),
         };
         command.stdout(Stdio::piped()).kill_on_drop(true);
         command
@@ -142,10 +142,7 @@ async fn axum_example_serves_cached_rows_until_any_instance_changes_them() {
         assert!(send(&b, "PUT /users/1", "Grace").await.starts_with("HTTP/1.1 204"));
         assert!(send(&a, "GET /users/1", "").await.ends_with(r#""Grace"}"#));
         let through_api = send(&a, "GET /v1/groups/users/keys/1", "").await;
-        match edition {
-            Edition::Current => assert!(through_api.starts_with("HTTP/1.1 401"), "{through_api}"),
-            Edition::Frozen => assert!(through_api.ends_with(r#""Grace"}"#), "{through_api}"),
-        }
+        assert!(through_api.starts_with("HTTP/1.1 401"), "{through_api}");
         database.stop();
         database.restart();
         assert!(send(&a, "GET /users/2", "").await.starts_with("HTTP/1.1 404"));

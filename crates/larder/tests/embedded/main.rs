@@ -15,7 +15,7 @@ mod late_groups;
 mod mistakes;
 mod mounting;
 mod processes;
-mod programs_0_1_1;
+mod programs_0_2_0;
 mod releases;
 mod stopping;
 mod typed;

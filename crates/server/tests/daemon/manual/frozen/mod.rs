@@ -1,21 +1,21 @@
-//! Guards the promise that a configuration which follows the user docs of 0.1.1 keeps working.
+//! Guards the promise that a configuration which follows the user docs of 0.2.0 keeps working.
 //!
-//! `configurations.txt` is a frozen copy of every `toml` block in that version's manual, and of the configurations
-//! under its `deploy/`. Each follows a line `==== PATH` that names its source.
+//! `configurations.txt` is a frozen copy of every `toml` block in that version's README and manual, and of the
+//! configurations under its `deploy/`. Each follows a line `==== PATH` that names its source.
 //!
 //! If the test fails, fix the daemon. A deliberate break amends the copy by its upgrade step in `CHANGELOG.md`, and by
 //! nothing else. The copy does not follow today's manual. These are the amendments:
 //!
-//! - The clusters that meet in etcd or Consul, or gossip beyond loopback, have a `name`.
+//! - The cluster in `production.md`, which gossips beyond loopback, has a `name`.
 
 use super::check_example;
 
 const CONFIGURATIONS: &str = include_str!("configurations.txt");
 
 #[test]
-fn configurations_of_0_1_1_pass_larder_check() {
+fn configurations_of_0_2_0_pass_larder_check() {
     let sections = Vec::from_iter(CONFIGURATIONS.split("==== ").skip(1));
-    assert_eq!(sections.len(), 42, "a configuration was added or removed");
+    assert_eq!(sections.len(), 40, "a configuration was added or removed");
     for section in sections {
         let (source, configuration) = section.split_once('\n').unwrap();
         check_example(source, configuration);

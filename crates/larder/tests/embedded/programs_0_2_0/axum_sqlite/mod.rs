@@ -1,5 +1,5 @@
-//! An axum service that caches prices from SQLite. To start another instance, give it its own `NAME`, and the first
-//! one's gossip address as `SEED`.
+//! An axum service that caches prices from SQLite. To run three instances, give each its own `NAME` and `GOSSIP`
+//! address, and list all those addresses in `SEED`, separated by commas. A majority of them must run.
 //!
 //! `DATABASE=prices.db cargo run -p larder --features axum,gossip --example axum_sqlite`
 
@@ -41,8 +41,10 @@ async fn raise(State(prices): Prices, Path((shop, item, by)): Path<(u32, i64, i6
 #[tokio::main]
 pub(super) async fn main() -> Result<(), Box<dyn Error>> {
     let database = database::open(&env::var("DATABASE").map_err(|_| "set DATABASE to the path of a file")?)?;
-    let builder = Node::builder().name(env::var("NAME").unwrap_or_else(|_| "a".into())).listen("127.0.0.1:0");
-    let node = builder.gossip("127.0.0.1:0", env::var("SEED").ok()).start().await?;
+    let var = |name, default: &str| env::var(name).unwrap_or_else(|_| default.into());
+    let seeds = Vec::from_iter(var("SEED", "").split_terminator(',').map(String::from));
+    let builder = Node::builder().name(var("NAME", "a")).listen("127.0.0.1:0").min_members(seeds.len() / 2 + 1);
+    let node = builder.gossip(var("GOSSIP", "127.0.0.1:0"), seeds).start().await?;
     let prices = node
         .typed_group::<Id, Price>("prices")
         .schema_version(2) // Raise it if `cents` ever means something else.

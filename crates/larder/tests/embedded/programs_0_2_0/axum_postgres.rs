@@ -1,5 +1,5 @@
-//! An axum service that caches rows of `users (id bigint PRIMARY KEY, name text NOT NULL)`. To start another instance,
-//! give it its own `NAME`, and the first one's gossip address as `SEED`.
+//! An axum service that caches rows of `users (id bigint PRIMARY KEY, name text NOT NULL)`. To run several instances, give
+//! each its own `NAME` and `GOSSIP` address, and list all those addresses in `SEED`, separated by commas.
 //!
 //! `DATABASE_URL=… cargo run -p larder --features axum,gossip --example axum_postgres`
 
@@ -54,16 +54,16 @@ pub(super) async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let url = env::var("DATABASE_URL").map_err(|_| "set DATABASE_URL, such as postgres://user@localhost/app")?;
     let database = Pool::builder(Manager::new(url.parse()?, NoTls)).build()?;
 
-    let builder = Node::builder().name(env::var("NAME").unwrap_or_else(|_| "a".into())).listen("127.0.0.1:0");
-    let node = builder.gossip("127.0.0.1:0", env::var("SEED").ok()).start().await?;
-    // Raise the schema version whenever `User` changes, so that no release reads the cached values of another.
-    let users = node.typed_group("users").schema_version(1).ttl(Duration::from_secs(300));
+    let var = |name, default: &str| env::var(name).unwrap_or_else(|_| default.into());
+    let builder = Node::builder().name(var("NAME", "a")).listen("127.0.0.1:0");
+    let node = builder.gossip(var("GOSSIP", "127.0.0.1:0"), var("SEED", "").split_terminator(',')).start().await?;
+    let users = node.typed_group("users").ttl(Duration::from_secs(300));
     let users = users.load_with(database.clone(), find_user).open()?;
 
     let app = Router::new().route("/users/{id}", get(show).put(rename)).with_state((database, users));
     node.ready().await?;
-    // Adds /metrics, /healthz, /readyz and the cache's own API, which must not be reachable by the public.
-    let app = app.merge(node.insecure_router());
+    // Adds /metrics, /healthz and /readyz. The cache's own API answers 401 until you give the builder a token.
+    let app = app.merge(node.router());
     let mut terminate = signal(SignalKind::terminate())?;
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await?;
     println!("http://{}/users/1", listener.local_addr()?);

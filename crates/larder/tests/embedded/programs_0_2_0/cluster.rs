@@ -3,10 +3,7 @@
 //!
 //! `cargo run -p larder --features gossip --example cluster`
 
-use std::{
-    convert::Infallible,
-    sync::atomic::{AtomicU32, Ordering},
-};
+use std::sync::atomic::{AtomicU32, Ordering};
 
 use larder::{
     Node,
@@ -16,7 +13,7 @@ use tokio::task::JoinSet;
 
 static LOADS: AtomicU32 = AtomicU32::new(0);
 
-async fn load(key: Key) -> Result<Option<String>, Infallible> {
+async fn load(key: Key) -> Result<Option<String>, !> {
     LOADS.fetch_add(1, Ordering::Relaxed);
     Ok(Some(format!("the value of {}", key.as_bytes().escape_ascii())))
 }
@@ -25,9 +22,9 @@ async fn load(key: Key) -> Result<Option<String>, Infallible> {
 pub(super) async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let mut nodes: Vec<(Node, Group)> = Vec::new();
     for name in ["a", "b", "c"] {
-        // Port 0 picks a free port. The first node is the seed of the others.
-        let seed = nodes.first().and_then(|(node, _)| node.gossip_address());
-        let node = Node::builder().name(name).listen("127.0.0.1:0").gossip("127.0.0.1:0", seed).start().await?;
+        // Port 0 picks a free port. Nodes that restart need fixed ports, so that each has all others as seeds.
+        let seeds = nodes.iter().filter_map(|(node, _)| node.gossip_address());
+        let node = Node::builder().name(name).listen("127.0.0.1:0").gossip("127.0.0.1:0", seeds).start().await?;
         let group = node.group("things", loader_fn(load)).open()?;
         node.ready().await?;
         nodes.push((node, group));

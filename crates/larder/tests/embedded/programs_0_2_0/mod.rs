@@ -1,12 +1,10 @@
-//! A frozen copy of the programs that the user docs of 0.1.1 show, which must keep working.
+//! A frozen copy of the programs that the user docs of 0.2.0 show, which must keep working.
 //!
 //! The modules are that release's examples, with a visible `main`. They pass the same tests as today's examples.
 //! `manual.md` has the `rust` blocks of its READMEs and its manual, which run as doc tests.
 //!
 //! Change a program only by an upgrade step from the changelog, and list that here:
 //!
-//! - `axum_postgres` calls `insecure_router` instead of `router`.
-//! - The manual's node that registers in etcd calls `cluster` and `min_members`.
 //! - The manual's node with a gossip key calls `cluster`.
 
 mod axum_postgres;
@@ -27,7 +25,7 @@ pub(super) const HARNESS_OUTPUT: &str = "\nrunning 1 test\n";
 /// Returns a command that runs an example. It starts this binary again, which saves linking one for each example.
 pub(super) fn example(name: &str) -> Command {
     let mut command = Command::new(env::current_exe().unwrap());
-    command.args(["--exact", "programs_0_1_1::run_example", "--ignored", "--nocapture", "--quiet"]);
+    command.args(["--exact", "programs_0_2_0::run_example", "--ignored", "--nocapture", "--quiet"]);
     command.env("LARDER_TEST_EXAMPLE", name);
     command
 }
@@ -43,7 +41,7 @@ fn run_example() {
         "lock" => lock::main().unwrap(),
         "typed" => typed::main().unwrap(),
         "write_through" => write_through::main().unwrap(),
-        name => panic!("0.1.1 has no example {name}"),
+        name => panic!("0.2.0 has no example {name}"),
     }
     // Otherwise the harness would add its summary to the example's output.
     process::exit(0);
