@@ -17,16 +17,11 @@ struct DefinedOrigin {
 struct OriginTraits {
     definition: Option<&'static str>,
     address: Option<&'static str>,
-    distrusts_previous_release: bool,
     has_unknown_spellings: bool,
 }
 
-const CURRENT: OriginTraits = OriginTraits {
-    definition: Some("id, name, plan"),
-    address: Some("live:80"),
-    distrusts_previous_release: false,
-    has_unknown_spellings: false,
-};
+const CURRENT: OriginTraits =
+    OriginTraits { definition: Some("id, name, plan"), address: Some("live:80"), has_unknown_spellings: false };
 
 impl Loader for DefinedOrigin {
     fn load(&self, _: LoadRequest) -> BoxFuture<'_, Result<Loaded, LoadError>> {
@@ -43,11 +38,6 @@ impl Loader for DefinedOrigin {
 
     fn has_unknown_spellings(&self, _: &Key) -> bool {
         self.traits.has_unknown_spellings
-    }
-
-    fn accepts_from_previous_release(&self, _: &Value, _: Duration, was_put: bool) -> bool {
-        assert!(!was_put);
-        !self.traits.distrusts_previous_release
     }
 }
 
@@ -75,17 +65,8 @@ async fn assert_loaded_by(expected: &str, old: OriginTraits, new: OriginTraits) 
 async fn joiner_takes_over_no_value_that_its_origin_would_not_have_loaded() {
     assert_loaded_by("n0", CURRENT, CURRENT).await;
     assert_loaded_by("n0", OriginTraits { definition: None, ..CURRENT }, CURRENT).await;
+    assert_loaded_by("n0", OriginTraits { address: None, ..CURRENT }, CURRENT).await;
     assert_loaded_by("n1", OriginTraits { definition: Some("id, name"), ..CURRENT }, CURRENT).await;
     assert_loaded_by("n1", OriginTraits { address: Some("staging:80"), ..CURRENT }, CURRENT).await;
     assert_loaded_by("n1", CURRENT, OriginTraits { has_unknown_spellings: true, ..CURRENT }).await;
-}
-
-#[tokio::test(start_paused = true)]
-async fn values_of_the_previous_release_move_unless_the_origin_refuses_them() {
-    // A peer of that release names no source.
-    let previous = OriginTraits { address: None, ..CURRENT };
-    let strict = OriginTraits { distrusts_previous_release: true, ..CURRENT };
-    assert_loaded_by("n0", previous, CURRENT).await;
-    assert_loaded_by("n1", previous, strict).await;
-    assert_loaded_by("n0", CURRENT, strict).await;
 }
