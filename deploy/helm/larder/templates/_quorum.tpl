@@ -1,6 +1,6 @@
 {{/*
 The podManagementPolicy and minMembers in effect, and the running pods' minMembers, as JSON. 0 stands for a number
-that is unknown or not set. `variable` is the value of the chart's own variable, which is empty if extraEnv sets it.
+that is unknown or not set. `isInExtraEnv` tells that the chart must not set the variable a second time.
 
 A StatefulSet's policy is immutable, so only one that is known to be new gets Parallel and a quorum by default. Under
 `helm template`, nothing is known: `lookup` returns no list at all, rather than an empty one. The list is of secrets
@@ -34,15 +34,10 @@ Where the chart can't choose a quorum, the user must choose. It runs without one
   {{- $count = $majority }}
 {{- end }}
 {{- $inEffect := empty $own | ternary $count (int $own.value) }}
-{{- $variable := empty $own | ternary (toString $count) "" }}
-{{- $runningCounts := include "larder.minMembersValues" $running.template | fromJsonArray }}
-{{- if gt (len $runningCounts) 1 }}
-  {{- /* Chart 0.1.1 set the variable beside that of extraEnv. A patch that removes one of the two removes both. */}}
-  {{- $variable = first $runningCounts }}
-  {{- if or (not $own) (ne (toString $own.value) (last $runningCounts | toString)) }}
-    {{- print "The StatefulSet has LARDER_CLUSTER_MIN_MEMBERS twice, so Helm can't change it. First run: kubectl "
-      "delete statefulset " $name " --cascade=orphan" | fail }}
-  {{- end }}
+{{- if gt (include "larder.minMembersValues" $running.template | fromJsonArray | len) 1 }}
+  {{- /* Chart 0.2.0 kept such a pair from an older chart. A patch that removes one of the two removes both. */}}
+  {{- print "The StatefulSet has LARDER_CLUSTER_MIN_MEMBERS twice, so Helm can't update it. First run: kubectl "
+    "delete statefulset " $name " --cascade=orphan" | fail }}
 {{- end }}
 
 {{- if and $replicas (lt $replicas (int $running.replicas)) }}
@@ -72,7 +67,8 @@ Where the chart can't choose a quorum, the user must choose. It runs without one
   {{- dict "name" $name "namespace" .Release.Namespace "replicas" $replicas "needsNewSet" $needsNewSet
     | include "larder.quorumChoices" | fail }}
 {{- end }}
-{{- dict "podManagementPolicy" $policy "minMembers" $inEffect "variable" $variable "running" $runningCount | toJson }}
+{{- dict "podManagementPolicy" $policy "minMembers" $inEffect "isInExtraEnv" (not (empty $own)) "running" $runningCount
+  | toJson }}
 {{- end -}}
 
 {{- define "larder.quorumChoices" -}}
@@ -97,7 +93,6 @@ leaves the pods running:
   kubectl --namespace {{ .namespace }} delete statefulset {{ .name }} --cascade=orphan
 {{- end }}
 
-If the release runs an older version of Larder, upgrade it with minMembers: 1 before you turn the quorum on.
 See "The quorum" in docs/operating/kubernetes.md.
 {{- end -}}
 

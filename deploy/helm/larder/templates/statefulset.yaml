@@ -118,8 +118,8 @@ spec:
             {{- end }}
             - { name: LARDER_CLUSTER_NAME, value: {{ include "larder.host" . }} }
             - { name: LARDER_CLUSTER_DISCOVERY, value: {{ .Values.discovery }} }
-            {{- with $quorum.variable }}
-            - { name: LARDER_CLUSTER_MIN_MEMBERS, value: {{ quote . }} }
+            {{- if not $quorum.isInExtraEnv }}
+            - { name: LARDER_CLUSTER_MIN_MEMBERS, value: {{ quote $quorum.minMembers }} }
             {{- end }}
             {{- if eq .Values.discovery "gossip" }}
             - { name: LARDER_CLUSTER_GOSSIP, value: "{{ .Values.bindAddress }}:5275" }

@@ -228,10 +228,10 @@ async fn release_without_the_setting_must_choose_and_keeps_its_policy() {
     }
 }
 
-/// Chart 0.1.1 set the variable beside that of `extraEnv`, and a patch can't remove only one of them.
+/// Chart 0.2.0 kept its own variable beside that of `extraEnv` if it found both, and a patch can't remove only one.
 #[tokio::test]
 #[ignore = "run by `cargo xtask deploy`"]
-async fn pods_that_have_the_quorum_twice_keep_both_variables() {
+async fn stateful_set_that_has_the_quorum_twice_must_be_replaced() {
     let (server, name) = (ApiServer::start().await, "LARDER_CLUSTER_MIN_MEMBERS");
     let mut values = values("insecure", json!(true));
     values["replicaCount"] = json!(5);
@@ -243,14 +243,13 @@ async fn pods_that_have_the_quorum_twice_keep_both_variables() {
     values["extraEnv"] = json!([own]);
     server.write("values.json", &values.to_string());
     let mut helm = server.command("helm upgrade cache --dry-run=server --values=values.json");
-    let output = run(helm.arg(repository_path("deploy/helm/larder")));
-    assert_eq!(output.matches(name).count(), 2, "{output}");
-    assert!(output.contains(r#"MIN_MEMBERS, value: "3""#), "{output}");
-
-    values["extraEnv"][0]["value"] = json!("3");
-    server.write("values.json", &values.to_string());
+    helm.arg(repository_path("deploy/helm/larder"));
     let refusal = String::from_utf8(helm.output().unwrap().stderr).unwrap();
     assert!(refusal.contains("twice") && refusal.contains("--cascade=orphan"), "{refusal}");
+
+    server.run(&format!("kubectl delete statefulset {NAME}"));
+    let output = run(&mut helm);
+    assert_eq!(output.matches(name).count(), 1, "{output}");
 }
 
 #[test]
