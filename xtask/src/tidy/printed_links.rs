@@ -11,18 +11,42 @@ const PREFIXES: [&str; 2] = ["docs/", "{MANUAL}/"];
 /// The tests of these checks name pages that don't exist.
 const CHECKS: &str = "xtask/src/tidy/";
 
-/// The links that the previous release prints. They lead to the branch `main`, so their pages and headings have to stay.
-const PRINTED_BY_PREVIOUS_RELEASE: [&str; 22] = [
+/// The links that 0.2.0 prints or packages. They lead to the branch `main`, so their pages and headings have to stay.
+const PRINTED_BY_PREVIOUS_RELEASE: [&str; 47] = [
     "concepts/consistency.md#when-an-invalidation-fails",
-    "concepts/fills.md",
     "concepts/locks.md#after-a-crash",
-    "concepts/origins.md#private-responses",
     "operating/console.md",
     "operating/installing.md",
     "operating/kubernetes.md",
     "operating/registries.md#etcds-quota",
+    "operating/registries.md#registry-outages",
     "operating/runbook.md",
+    "operating/runbook.md#lardercertificateexpiring",
+    "operating/runbook.md#larderchangefeeddown",
+    "operating/runbook.md#lardercopiesmissing",
+    "operating/runbook.md#larderdeadletters",
+    "operating/runbook.md#larderflushesfailing",
+    "operating/runbook.md#larderhitratiodropped",
+    "operating/runbook.md#lardernodedown",
+    "operating/runbook.md#lardernodenotready",
+    "operating/runbook.md#lardernodeunreachable",
+    "operating/runbook.md#larderoriginbudgetexhausted",
+    "operating/runbook.md#larderoriginerrors",
+    "operating/runbook.md#larderquerynotfollowed",
+    "operating/runbook.md#larderrecoverywaiting",
+    "operating/runbook.md#larderreloadfailed",
+    "operating/runbook.md#larderrequestsfailing",
+    "operating/runbook.md#lardersplitviews",
+    "operating/runbook.md#larderupstreamerrors",
+    "operating/runbook.md#lardervaluesevicted",
+    "operating/runbook.md#lardervalueslost",
+    "operating/runbook.md#larderwritebehindlagging",
+    "operating/sizing.md",
+    "operating/tls.md",
+    "origins/sql.md#following-changes",
+    "origins/sql.md#keys-and-their-spellings",
     "proxy.md",
+    "proxy.md#a-load-balancer",
     "redis.md#changing-the-setting",
     "redis.md#trying-an-application",
     "reference/configuration.md",
@@ -35,6 +59,7 @@ const PRINTED_BY_PREVIOUS_RELEASE: [&str; 22] = [
     "reference/metrics.md",
     "reference/proxy.md#purge-requests",
     "reference/proxy.md#slow-clients",
+    "reference/redis.md",
 ];
 
 pub(super) fn check_printed_links(workspace: &Workspace) -> Vec<Violation> {
