@@ -1228,10 +1228,9 @@ pub struct Failed {
     /// Whether the origin has rejected a write, as opposed to being unreachable.
     #[prost(bool, tag = "6")]
     pub is_refused: bool,
-    /// The name of the refusal, such as `no-journal`, or empty if the error is none. It is sent even if it is empty,
-    /// because Larder 0.1.1 otherwise guesses a refusal from the error's kind and text.
-    #[prost(string, optional, tag = "7")]
-    pub refusal: ::core::option::Option<::prost::alloc::string::String>,
+    /// The name of the refusal, such as `no-journal`, or empty if the error is none.
+    #[prost(string, tag = "7")]
+    pub refusal: ::prost::alloc::string::String,
 }
 /// Acknowledges a write.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]

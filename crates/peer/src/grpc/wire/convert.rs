@@ -17,10 +17,12 @@ use crate::grpc::{
     proto::{self, Frame, answer::Outcome, condition::When},
 };
 
-/// The version of the protocol between nodes. They exchange it when they connect.
-const PROTOCOL_VERSION: u32 = 3;
+/// The version of the protocol between nodes. They exchange it when they connect. Raise it once in each release that
+/// changes the protocol.
+const PROTOCOL_VERSION: u32 = 4;
 
-/// The lowest version with which this build forms a cluster: that of Larder 0.1.1.
+/// The lowest version with which this build forms a cluster: that of Larder 0.2.0, whose peers know every call. Larder
+/// 0.1.1 does not know them all, but has the same version, so it can't be refused.
 const LOWEST_PROTOCOL_VERSION: u32 = 3;
 
 /// Returns a frame that contains only this node's timestamp and view digest.
@@ -66,7 +68,8 @@ pub(crate) fn check_hello<'a>(identity: &NodeIdentity, first: &'a Frame) -> Resu
 fn check_protocol_version(hello: &proto::Hello) -> Result<(), Error> {
     let message = if hello.protocol_version < LOWEST_PROTOCOL_VERSION {
         format!(
-            "node \"{:.256}\" is too old to share a cluster with this release: upgrade all nodes to Larder 0.1.1 first",
+            "node \"{:.256}\" is too old to share a cluster with this release: upgrade all nodes to Larder 0.2.0 first, \
+             one release at a time",
             hello.name
         )
     } else if PROTOCOL_VERSION < hello.lowest_protocol_version {
@@ -228,7 +231,7 @@ pub(crate) fn encode_error(error: &Error) -> Outcome {
         message: truncate_message(error.message(), ERROR_TEXT_LEN_MAX),
         retry_after_ms: error.retry_after().map(millis),
         causes: error.causes().map(|cause| truncate_message(&cause.to_string(), ERROR_CAUSE_LEN_MAX)).collect(),
-        refusal: Some(Refusal::of(error).map_or("", Refusal::slug).to_owned()),
+        refusal: Refusal::of(error).map_or("", Refusal::slug).to_owned(),
         is_refused: error.is_refused(),
     })
 }
@@ -257,7 +260,7 @@ pub(crate) fn parse_error(failed: proto::Failed) -> Error {
 }
 
 pub(crate) fn refusal_in(failed: &proto::Failed) -> Option<Refusal> {
-    Refusal::from_slug(failed.refusal())
+    Refusal::from_slug(&failed.refusal)
 }
 
 pub(crate) fn encode_written(new: Option<Version>) -> Outcome {

@@ -614,7 +614,7 @@ mod tests {
             message: "later".into(),
             retry_after_ms: Some(1),
             causes: vec!["why".into()],
-            refusal: Some("not-owner".into()),
+            refusal: "not-owner".into(),
             is_refused: true,
         };
         let outcome = prop_oneof![

@@ -6,10 +6,12 @@ use std::{sync::Arc, time::Duration};
 use larder_core::{
     Change, Error, ErrorKind, Key, Member, Members, Value, Version,
     behind::{FetchCursor, Mark as FlushMark, Record, RecordKey, RecordsCall, RecordsOp, RecordsReply},
+    changes::FeedStatus,
     claim::{ClaimResponse, ClaimWaiver, ControlCall, ControlReply, PastWrite, ReleasedState, SlotsClaim},
     internal::{
-        BackupOp, BackupReply, CopyLabel, CopyReceipt, EntryPage, HandedCopy, MarksPage, MoveOp, MoveReply,
-        PageRequest, PeerEntry, RecordsPage, Refusal, ServedSlots, SourceId,
+        AbsenceReport, BackupOp, BackupReply, CopyLabel, CopyReceipt, EntryPage, HandedCopy, InvalidationTarget,
+        LastRun, MarksPage, MoveOp, MoveReply, PageRequest, PeerEntry, PendingInvalidation, RecordsPage, Refusal,
+        SaltedSource, ServedSlots, SourceId,
     },
     lock::{CarriedLock, CarriedLocks, Granted, LockCall, LockName, LockReply, LockToken},
     peer::{Condition, PeerMeta, PeerResponse, ReceiverRole, WriteOp},
@@ -30,8 +32,8 @@ pub(super) enum Case {
 pub(super) const IDEMPOTENCY_KEY: &str = "0f3a";
 
 pub(super) fn all() -> Vec<Case> {
-    let control =
-        [claims(), moves(), marks(), locks(), records()].concat().into_iter().map(Box::new).map(Case::Control);
+    let control = [claims(), moves(), marks(), restarts(), feeds(), locks(), records()].concat();
+    let control = control.into_iter().map(Box::new).map(Case::Control);
     gets_and_writes().into_iter().chain(control).chain(rejections()).collect()
 }
 
@@ -40,7 +42,6 @@ fn rejections() -> Vec<Case> {
         Case::Rejected(ControlCall::Clock, Error::new(ErrorKind::Overloaded, "later").with_retry_after(ms(7))),
         Case::Rejected(ControlCall::Clock, Refusal::GroupFull.error(ErrorKind::Overloaded, "full")),
         Case::Rejected(ControlCall::Journals, Refusal::NoJournal.error(ErrorKind::Invalid, "no journal")),
-        // Without an empty name, that release would take this error for a refusal.
         Case::Rejected(ControlCall::Journals, Error::new(ErrorKind::Invalid, "the clock is wrong")),
     ]
 }
@@ -90,11 +91,13 @@ fn moves() -> Vec<(ControlCall, ControlReply)> {
     let entry = |value| PeerEntry { key: key(), value, meta: meta(), stale_for: ms(0), rank: None };
     let entries = [Some(value().with_validator("\"e\"")), Some("plain".into()), None].map(entry).into();
     let page = EntryPage { entries, omitted: vec![key()], ..EntryPage::default() };
-    let handed = HandedCopy { label, slots: slots(1), also_on: Some("c".into()), is_unconfirmed: false };
+    let source = Some(SaltedSource { salt: 17, id: b"db:5432".into() });
+    let released = EntryPage { definition_id: Some(16), source, ..page.clone() };
+    let handed = HandedCopy { label, slots: slots(1), also_on: Some("c".into()), is_unconfirmed: true };
     let cases = [
         (MoveOp::Locate { term, slots: slots(1) }, MoveReply::Handed(vec![handed])),
         (MoveOp::Fetch(copy, next(3)), MoveReply::Page(page.clone(), Some(6))),
-        (MoveOp::Fetch(release, next(0)), MoveReply::Page(page.clone(), None)),
+        (MoveOp::Fetch(release, next(0)), MoveReply::Page(released, None)),
         (MoveOp::Fetch(release, PageRequest::Keys(vec![key()])), MoveReply::Page(page.clone(), None)),
         (MoveOp::Fetch(copy, PageRequest::Miss(key())), MoveReply::Page(page, None)),
         (MoveOp::Finish { term, slots: slots(1) }, MoveReply::Page(EntryPage::default(), None)),
@@ -139,6 +142,25 @@ fn marks() -> Vec<(ControlCall, ControlReply)> {
             ControlReply::Marks(MarksPage { marks: vec![(Mark::All, time(5)), (tag, time(6))], next_page: None }),
         ),
     ]
+}
+
+fn restarts() -> Vec<(ControlCall, ControlReply)> {
+    let (cutoff, cutoff_max) = (version(1).reading(), version(2).reading());
+    let marks = vec![Mark::All, Mark::Tag(Tag::of(b"shoes"))];
+    let targets = [InvalidationTarget::Key(key()), InvalidationTarget::Marks(marks)];
+    let pending = Vec::from(targets.map(|target| PendingInvalidation { target, cutoff, cutoff_max, age: ms(13) }));
+    let last_run = LastRun { incarnation: 14, stopped_at: version(3).reading() };
+    let report = AbsenceReport { is_complete: true, slots: slots(9), pending: pending.clone() };
+    vec![
+        (ControlCall::AdoptInvalidations { group: group(), pending }, ControlReply::Confirmed),
+        (ControlCall::Absence { group: group(), last_run }, ControlReply::Absence(report)),
+    ]
+}
+
+fn feeds() -> Vec<(ControlCall, ControlReply)> {
+    let query = Some(15);
+    let status = FeedStatus { is_candidate: true, lag: Some(ms(3)), server: Some(18), query, confirmed: Some(ms(4)) };
+    vec![(ControlCall::Feed { group: group(), query, syncs: true }, ControlReply::Feed(status))]
 }
 
 fn locks() -> Vec<(ControlCall, ControlReply)> {

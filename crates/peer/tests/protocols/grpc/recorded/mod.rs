@@ -1,6 +1,6 @@
-//! Replays a conversation between two nodes of Larder 0.1.1, with the current code in each role in turn.
+//! Replays a conversation between two nodes of Larder 0.2.0, with the current code in each role in turn.
 //!
-//! `0.1.1.bin` holds the frames as that release's link and server sent them, each after its length as a varint.
+//! `0.2.0.bin` holds the frames as that release's link and server sent them, each after its length as a varint.
 //! Requests and responses alternate: first the hellos, then one pair for each of [`cases::all`]. Never
 //! regenerate the file from newer code.
 
@@ -40,7 +40,7 @@ struct Recording {
 
 impl Recording {
     fn read() -> Self {
-        let mut file = Bytes::from_static(include_bytes!("0.1.1.bin"));
+        let mut file = Bytes::from_static(include_bytes!("0.2.0.bin"));
         let mut frame = || {
             let len = prost::decode_length_delimiter(&mut file).unwrap();
             file.split_to(len)
