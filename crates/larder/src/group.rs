@@ -14,7 +14,7 @@ use larder_core::{
 use crate::{
     Node,
     node::quorum::missing_quorum_error,
-    snapshot::{KeptGroup, previous_release},
+    snapshot::{KeptGroup, older_origins},
 };
 
 /// A set of keys that share an origin and a configuration, distributed across all nodes. Cheap to clone.
@@ -474,12 +474,12 @@ impl<'a> GroupBuilder<'a> {
         let restarts_warm = self.is_kept_through_restarts()?;
         let Self { node, name, .. } = self;
         let snapshots = &node.snapshots;
-        let previous_origins = Vec::from_iter(self.loader.as_deref().map(previous_release::origin_identity));
-        let restore: &dyn Fn(&larder_core::Group) = &|group| snapshots.restore(group, &previous_origins);
+        let older_origins = Vec::from_iter(self.loader.as_deref().map(older_origins::origin_identity));
+        let restore: &dyn Fn(&larder_core::Group) = &|group| snapshots.restore(group, &older_origins);
         let restore = (restarts_warm && snapshots.has_saved(&name)).then_some(restore);
         let group = node.core().open_group_with(&name, self.config, self.loader, self.writes, restore)?;
         if restarts_warm {
-            snapshots.keep(&name, KeptGroup { previous_origins, is_requested: self.restarts_warm.is_some() });
+            snapshots.keep(&name, KeptGroup { older_origins, is_requested: self.restarts_warm.is_some() });
         } else {
             snapshots.forget(&name);
         }

@@ -1,7 +1,7 @@
 //! Keeps clusters with different names apart, even if they share a key or have none.
 //!
-//! A node without a name belongs to any cluster, so that a running cluster can be named one node at a time. Older
-//! releases count as unnamed. The name is checked in two places:
+//! A node without a name belongs to any cluster, so that a running cluster can be named one node at a time. The
+//! name is checked in two places:
 //!
 //! - Each datagram carries a part of its hash, and a node drops those of other clusters. Otherwise two clusters that
 //!   have met once would relay each other's state for good.
@@ -13,8 +13,8 @@ use ring::digest::{SHA256, digest};
 /// The key of the hash in a node's chitchat state. It is set first, so peers receive it no later than the metadata.
 const KEY: &str = "cluster";
 
-/// The bits of a datagram's counter that hold the hash. Older releases reject a longer header, but accept any first
-/// counter. The other 40 bits last for 34 years at 1,000 datagrams a second.
+/// The bits of a datagram's counter that hold the hash. The other 40 bits last for 34 years at 1,000 datagrams a
+/// second.
 const COUNTER_MASK: u64 = u64::MAX << 40;
 
 /// The hash of a cluster's name, or 0 if it has none.

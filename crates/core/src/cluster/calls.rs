@@ -55,11 +55,6 @@ impl CallFailure {
         !matches!(self, Self::Refused(_) | Self::Unanswered(PeerError::Remote(_)))
     }
 
-    /// Returns whether the member has rejected the call as malformed, as an older release does with a new one.
-    pub(crate) fn is_unknown_call(&self) -> bool {
-        matches!(self, Self::Unanswered(PeerError::Remote(error)) if error.is_invalid())
-    }
-
     /// Returns the failure for a reply that breaks the protocol.
     pub(crate) fn malformed(reason: &str) -> Self {
         Self::Unanswered(PeerError::interrupted(reason))

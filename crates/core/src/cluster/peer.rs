@@ -22,7 +22,7 @@ use super::{
     health::{Admission, BACK_OFF_MIN, Health, HealthState, Permit},
 };
 use crate::{
-    Clock, Error, ErrorKind, Key, Member, Moment, PeerClient, Version,
+    Clock, Error, ErrorKind, Member, Moment, PeerClient, Version,
     message::{ControlMessage, ControlReply, PeerError, PeerGet, PeerResponse, PeerWrite},
     ports::transport::{LinkStatus, Requester, SendDecision, oneshot_requester},
     stats::{Histogram, RequestResult, Results, Sizes, SizesSnapshot},
@@ -282,15 +282,6 @@ impl Peer {
         deadline: Instant,
     ) -> Result<ControlReply, PeerError> {
         self.client.control(request, deadline).await
-    }
-
-    pub(crate) async fn invalidate_as_client(
-        &self,
-        group: Arc<str>,
-        keys: Option<Vec<Key>>,
-        deadline: Instant,
-    ) -> bool {
-        self.client.invalidate_as_client(group, keys, deadline).await
     }
 
     #[inline]

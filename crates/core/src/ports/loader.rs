@@ -133,9 +133,9 @@ pub trait Loader: Send + Sync + 'static {
         self.address().map(Vec::from)
     }
 
-    /// Returns whether to take over a value that the previous release has cached, from a put or else from a load.
+    /// Returns whether to restore a value that 0.1.1 or an earlier release has saved, from a put or else from a load.
     #[doc(hidden)]
-    fn accepts_from_previous_release(&self, _value: &Value, _age: Duration, _was_put: bool) -> bool {
+    fn accepts_from_older_snapshot(&self, _value: &Value, _age: Duration, _was_put: bool) -> bool {
         true
     }
 

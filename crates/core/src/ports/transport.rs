@@ -14,7 +14,7 @@ use tokio::{
 };
 
 use crate::{
-    Error, ErrorKind, Key, Member, NodeIdentity, Version,
+    Error, ErrorKind, Member, NodeIdentity, Version,
     message::{ControlMessage, ControlReply, PeerError, PeerGet, PeerResponse, PeerWrite, ReceivedGet},
     stats::Sizes,
     trace::TraceHeaders,
@@ -120,18 +120,6 @@ pub trait PeerClient: Send + Sync + 'static {
     /// Sends a control message and returns the matching reply. Requires [`Transport::supports_claims`].
     fn control(&self, _request: ControlMessage, _deadline: Instant) -> BoxFuture<'_, Result<ControlReply, PeerError>> {
         Box::pin(ready(Err(PeerError::Remote(claims_unsupported()))))
-    }
-
-    /// Invalidates `keys`, or else the whole group, through the client API of a peer of the previous release. Returns
-    /// whether the peer has accepted that, even if it has yet to deliver it.
-    #[doc(hidden)]
-    fn invalidate_as_client(
-        &self,
-        _group: Arc<str>,
-        _keys: Option<Vec<Key>>,
-        _deadline: Instant,
-    ) -> BoxFuture<'_, bool> {
-        Box::pin(ready(false))
     }
 
     /// Checks whether the peer is alive. Any response counts.

@@ -1,7 +1,7 @@
 //! Answers a `HEAD`, a conditional request or a small range without moving the whole page from its owner.
 //!
 //! The owner only cuts bytes out of a value, so all rules of HTTP stay with the node that has the request. A silent
-//! owner is an error. Whatever else goes wrong here, such as an owner of an earlier release, leads to an ordinary lookup.
+//! owner is an error. Whatever else goes wrong here leads to an ordinary lookup.
 
 use std::{ops::Range, sync::Arc};
 

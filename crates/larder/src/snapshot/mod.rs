@@ -8,7 +8,7 @@
 mod format;
 mod member;
 mod member_record;
-pub(crate) mod previous_release;
+pub(crate) mod older_origins;
 mod reader;
 mod writer;
 
@@ -65,7 +65,7 @@ pub(crate) enum SnapshotRole {
 #[derive(Clone, Default)]
 pub struct KeptGroup {
     /// The ways in which version 0.1.1 may have identified its origin in a snapshot.
-    pub previous_origins: Vec<Vec<u8>>,
+    pub older_origins: Vec<Vec<u8>>,
     /// Whether even the values that can be made again are saved: those that were loaded or filled in, and pages.
     pub is_requested: bool,
 }
@@ -175,11 +175,11 @@ impl Snapshots {
 
     /// Loads the saved entries of `group`, which no request may reach yet. On a single node, this blocks while it reads
     /// the file.
-    pub(crate) fn restore(&self, group: &Group, previous_origins: &[Vec<u8>]) {
+    pub(crate) fn restore(&self, group: &Group, older_origins: &[Vec<u8>]) {
         let Some(reader) = self.saved.lock().remove(&**group.name()) else { return };
         if self.role == SnapshotRole::StaticMember {
             self.member.start(group, reader);
-        } else if let Err(reason) = reader.load(group, None, previous_origins) {
+        } else if let Err(reason) = reader.load(group, None, older_origins) {
             warn_of_unused_entries(group.name(), reason);
         }
     }
@@ -188,7 +188,7 @@ impl Snapshots {
     pub fn restore_all(&self, node: &Node) {
         for group in self.kept_groups(node) {
             let kept = self.kept.lock().get(&**group.name()).cloned().unwrap_or_default();
-            self.restore(&group, &kept.previous_origins);
+            self.restore(&group, &kept.older_origins);
         }
         self.saved.lock().clear();
     }

@@ -86,7 +86,7 @@ impl SnapshotReader {
         &self,
         group: &Group,
         arrival: Option<&SavedValues>,
-        previous_origins: &[Vec<u8>],
+        older_origins: &[Vec<u8>],
     ) -> Result<(), &'static str> {
         let began = Instant::now();
         let origin = group.origin_identity();
@@ -98,8 +98,8 @@ impl SnapshotReader {
             {
                 match self.read_block(offset, len).as_ref().and_then(|block| self.header.open_block(block)) {
                     Some((saved_origin, entries)) if saved_origin == origin => thawing.restore(entries),
-                    Some((saved_origin, entries)) if previous_origins.iter().any(|it| it == saved_origin) => {
-                        thawing.restore_from_previous_release(entries);
+                    Some((saved_origin, entries)) if older_origins.iter().any(|it| it == saved_origin) => {
+                        thawing.restore_older_snapshot(entries);
                     }
                     Some(_) => has_other_origin.store(true, Relaxed),
                     None => _ = damaged.fetch_add(1, Relaxed),

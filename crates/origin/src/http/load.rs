@@ -20,7 +20,7 @@ use larder_net::freshness::is_failure;
 use super::{
     HttpOrigin,
     cache_policy::{CacheControlUse, CachePolicy},
-    default_headers, drain, gzip, previous_release, redirect, requested_pause, validator, with_body,
+    default_headers, drain, gzip, older_snapshots, redirect, requested_pause, validator, with_body,
 };
 use crate::{certificate_advice, describe_unreached, root_cause, too_large};
 
@@ -37,8 +37,8 @@ impl Loader for HttpOrigin {
         Some(self.source.id(salt))
     }
 
-    fn accepts_from_previous_release(&self, value: &Value, age: Duration, was_put: bool) -> bool {
-        previous_release::accepts(self, value, age, was_put)
+    fn accepts_from_older_snapshot(&self, value: &Value, age: Duration, was_put: bool) -> bool {
+        older_snapshots::accepts(self, value, age, was_put)
     }
 
     fn blocking_cookies(&self) -> Option<String> {

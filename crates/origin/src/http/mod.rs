@@ -6,7 +6,7 @@ mod definition;
 pub(crate) mod gzip;
 mod load;
 mod metadata;
-mod previous_release;
+mod older_snapshots;
 mod privacy;
 mod redirect;
 mod reserved;

@@ -110,7 +110,7 @@ async fn secrets_are_hashed_with_the_salt() {
     assert!(!String::from_utf8_lossy(&one).contains("hunter2"));
 }
 
-/// Version 0.1.1 compares this text, so the new defaults must not change it.
+/// Nodes of 0.2.0 compare this text, and snapshots record its checksum, so it must not change.
 #[tokio::test]
 async fn default_http_definition_is_that_of_the_previous_release() {
     let definition = HttpOrigin::new(HttpConfig::new("http://one/{key}")).unwrap().definition().unwrap();

@@ -273,16 +273,14 @@ async fn flush_group(group: &Group, (db, database): (usize, &Database), is_all: 
     }
     // Even if the group's other databases are empty now, one may get its first key during the flush.
     let section = Section::new(if database.prefix.is_empty() { 0 } else { db });
-    if section.is_none() || !group.has_sections_everywhere().await {
-        match delete_keys(group, ScanReach::Cluster, database).await {
-            // The node can't repeat a scan in the background, but with an origin it does no harm to drop too much.
-            Err(_) if group.has_origin() => return flush_all().await,
-            deleted => deleted?,
-        }
+    if let Some(section) = section.filter(|_| group.can_invalidate_sections()) {
+        return Ok(group.invalidate_section(section, group.default_timeout()).await?);
     }
-    // After a scan, this still cancels the fills of the other nodes.
-    let Some(section) = section else { return Ok(()) };
-    Ok(group.invalidate_section(section, group.default_timeout()).await?)
+    match delete_keys(group, ScanReach::Cluster, database).await {
+        // The node can't repeat a scan in the background, but with an origin it does no harm to drop too much.
+        Err(_) if group.has_origin() => flush_all().await,
+        deleted => deleted,
+    }
 }
 
 /// Repeats a scan while an owner is unreachable, for as long as an invalidation would be repeated.

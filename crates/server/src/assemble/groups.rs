@@ -15,8 +15,8 @@ use tokio::{task::JoinSet, time::sleep};
 use super::{
     NodeFiles, OriginInterfaces,
     known_queries::{QueryFile, query_id},
+    older_snapshots,
     origins::{SqlOrigin, create_origin},
-    previous_release,
     replaceable::{Replaceable, ReplaceableOrigin},
 };
 use crate::{
@@ -196,10 +196,8 @@ impl DaemonGroups {
 
     fn set_warm_restart(&self, name: &str, config: &GroupSection) {
         if self.started_with.restarts_warm(name, config) {
-            let previous_origins = previous_release::origin_identities(config);
-            self.node
-                .snapshots()
-                .keep(name, KeptGroup { previous_origins, is_requested: config.warm_restart.is_some() });
+            let older_origins = older_snapshots::origin_identities(config);
+            self.node.snapshots().keep(name, KeptGroup { older_origins, is_requested: config.warm_restart.is_some() });
         } else {
             self.node.snapshots().forget(name);
         }

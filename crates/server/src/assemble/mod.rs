@@ -35,9 +35,9 @@ use crate::{
 mod cluster;
 mod groups;
 mod known_queries;
+mod older_snapshots;
 mod origins;
 mod ports;
-mod previous_release;
 mod redis;
 mod replaceable;
 mod run;

@@ -95,8 +95,8 @@ impl Loader for Replaceable<dyn Loader> {
         self.get().source_id(salt)
     }
 
-    fn accepts_from_previous_release(&self, value: &Value, age: Duration, was_put: bool) -> bool {
-        self.get().accepts_from_previous_release(value, age, was_put)
+    fn accepts_from_older_snapshot(&self, value: &Value, age: Duration, was_put: bool) -> bool {
+        self.get().accepts_from_older_snapshot(value, age, was_put)
     }
 
     fn blocking_cookies(&self) -> Option<String> {

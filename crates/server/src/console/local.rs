@@ -47,7 +47,7 @@ impl Console {
         let letters = DeadLetterApi { node: self.node(), journal: self.journal.as_ref() };
         match question {
             Question::State { history_after } => encode(&self.describe_node(*history_after).await),
-            Question::Entry { group, key, with_backup } => encode(&self.describe_entries(group, key, *with_backup)),
+            Question::Entry { group, key, .. } => encode(&self.describe_entries(group, key)),
             Question::Pages { group, url } => encode(&self.find_own_pages(group, url.clone()).await?),
             Question::DeadLetter { id, is_retry } => encode(&letters.settle(*id, *is_retry).await?),
             Question::DeadLetters { after, len_max } => encode(&letters.page(*after, *len_max).await?),
@@ -170,7 +170,7 @@ impl Console {
     }
 
     /// Replies to [`Question::Entry`]. A node can have both a hot copy and the second copy of one key.
-    fn describe_entries(&self, group: &str, key: &[u8], with_backup: bool) -> Value {
+    fn describe_entries(&self, group: &str, key: &[u8]) -> Value {
         let Ok(group) = self.node().group(group) else { return Value::Null };
         let own = group.inspect(key).map(|hit| {
             let tier = match hit.meta().tier {
@@ -180,9 +180,6 @@ impl Console {
             };
             self.describe_entry(&hit, tier)
         });
-        if !with_backup {
-            return own.into();
-        }
         let backup = group.inspect_backup(key).map(|hit| self.describe_entry(&hit, "backup"));
         own.into_iter().chain(backup).collect()
     }

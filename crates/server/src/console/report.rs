@@ -34,11 +34,12 @@ const REASONS_MAX: usize = 64;
 pub(super) enum Question {
     /// Asks for a [`NodeReport`] with the history after the given step.
     State { history_after: u64 },
-    /// Asks for a description of the node's entry for a key, or null. With `with_backup`, the reply is a list of that
-    /// and of the second copy that the node holds. Older nodes neither send nor read this field.
+    /// Asks for a list that describes the node's entry for a key, and the second copy that it holds. The reply is null if
+    /// the node lacks the group.
     Entry {
         group: String,
         key: Vec<u8>,
+        /// Always true, because a node of 0.2.0 otherwise leaves out the second copy.
         #[serde(default)]
         with_backup: bool,
     },

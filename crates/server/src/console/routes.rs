@@ -130,18 +130,15 @@ impl Console {
         let question = Question::Entry { group: group.clone(), key: key.clone(), with_backup: true };
         let now_ms = node.clock().wall_ms();
         let deadline = Instant::now() + INSPECT_TIMEOUT;
-        let asks = view.members().iter().map(|member| self.ask::<Value>(&member.name, &question, deadline));
+        let asks =
+            view.members().iter().map(|member| self.ask::<Option<Vec<Value>>>(&member.name, &question, deadline));
         let (mut copies, mut missing) = (Vec::new(), Vec::new());
         for (member, reply) in view.members().iter().zip(join_all(asks).await) {
-            let entries = match reply {
-                Ok(Value::Array(entries)) => entries,
-                Ok(entry) => vec![entry],
-                Err(_) => {
-                    missing.push(&*member.name);
-                    continue;
-                }
+            let Ok(entries) = reply else {
+                missing.push(&*member.name);
+                continue;
             };
-            for mut copy in entries.into_iter().filter(Value::is_object).take(ENTRIES_PER_MEMBER_MAX) {
+            for mut copy in entries.into_iter().flatten().filter(Value::is_object).take(ENTRIES_PER_MEMBER_MAX) {
                 copy["node"] = json!(*member.name);
                 copies.push(copy);
             }

@@ -44,8 +44,7 @@ impl Group {
         self.0.parts.cluster.runtime().run(|| self.0.paths.edits.edit_at_peer(target, edits, order, timeout)).await
     }
 
-    /// Has `peer` run steps whose scope is [`Node`](crate::internal::EditScope::Node). An earlier release must own
-    /// `key`.
+    /// Has `peer` run steps whose scope is [`Node`](crate::internal::EditScope::Node). It need not own `key`.
     ///
     /// # Errors
     ///

@@ -10,7 +10,7 @@ use crate::{
     Error, Value,
     group::{
         MARKS_AT_ONCE_MAX,
-        invalidation::{BacklogStats, check_invalidated_keys, previous_release::may_peer_lack_sections},
+        invalidation::{BacklogStats, check_invalidated_keys},
     },
     message::PendingInvalidation,
     store::{Mark, section::Section},
@@ -36,18 +36,14 @@ impl Group {
         keys.and(whole_group).and(tags.into_iter().collect())
     }
 
-    /// Returns false if the transport, or perhaps a member, can't invalidate a section.
-    pub async fn has_sections_everywhere(&self) -> bool {
-        let (cluster, cache) = (&self.0.parts.cluster, self.cache());
-        cluster.can_broadcast_marks() && !cluster.runtime().run(|| may_peer_lack_sections(cluster, cache)).await
+    /// Returns false if the transport can't carry the invalidation of a section.
+    #[must_use]
+    pub fn can_invalidate_sections(&self) -> bool {
+        self.0.parts.cluster.can_broadcast_marks()
     }
 
-    /// Invalidates the keys of `section` and cancels their fill tickets, on the nodes that
-    /// [have sections](Self::has_sections_everywhere).
+    /// Invalidates the keys of `section` and cancels their fill tickets, on all nodes.
     pub async fn invalidate_section(&self, section: Section, timeout: Duration) -> Result<(), Error> {
-        if !self.0.parts.cluster.can_broadcast_marks() {
-            return Ok(());
-        }
         self.0.paths.invalidations.invalidate_marks(vec![Mark::Tag(section.tag())], timeout).await
     }
 

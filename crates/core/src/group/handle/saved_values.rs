@@ -152,8 +152,6 @@ impl Drop for SavedValues {
 async fn ask_for_report(group: &Group, peer: Arc<str>, last_run: LastRun) -> Option<(AbsenceReport, bool)> {
     let has_sent_marks = group.marks().exchange_with(&peer).await;
     let call = call::absence(group.peer_name().clone(), last_run);
-    match group.0.parts.cluster.ask(&peer, call, REPORT_TIMEOUT).await {
-        Ok(report) => Some((report, has_sent_marks)),
-        Err(failure) => failure.is_unknown_call().then(|| (AbsenceReport::default(), has_sent_marks)),
-    }
+    let report = group.0.parts.cluster.ask(&peer, call, REPORT_TIMEOUT).await.ok()?;
+    Some((report, has_sent_marks))
 }

@@ -34,8 +34,7 @@ impl Group {
     ///
     /// - [`ErrorKind::OwnerUnreachable`](crate::ErrorKind::OwnerUnreachable) or
     ///   [`ErrorKind::TimedOut`](crate::ErrorKind::TimedOut) if an owner does not answer. `cursor` stays valid.
-    /// - [`ErrorKind::Invalid`](crate::ErrorKind::Invalid) if an owner runs an older version, or the peer transport is
-    ///   HTTP.
+    /// - [`ErrorKind::Invalid`](crate::ErrorKind::Invalid) if the peer transport is HTTP.
     pub async fn scan_within(
         &self,
         reach: ScanReach,

@@ -8,7 +8,6 @@ use std::{collections::HashSet, time::Duration};
 use super::{Group, saved_values::SavedValues};
 use crate::{
     Key, Moment, Value, Version,
-    group::moves::previous_release,
     placement::{Slot, SlotSet},
     store::{ConditionalInsert, EvictionRank, Hottest, Meta, Provenance, Tier},
     support::{Rule, is_enabled},
@@ -170,12 +169,16 @@ impl<'a> ThawingGroup<'a> {
         }
     }
 
-    /// Like [`restore`](Self::restore), for entries that version 0.1.1 has saved.
-    pub fn restore_from_previous_release<'e>(&self, entries: impl Iterator<Item = SavedEntry<'e>>) {
+    /// Like [`restore`](Self::restore), for a snapshot of 0.1.1 or earlier. That may have entries which the origin would
+    /// not let the group cache today, such as a private response.
+    pub fn restore_older_snapshot<'e>(&self, entries: impl Iterator<Item = SavedEntry<'e>>) {
         let origin = self.group.0.parts.origin.get();
         self.restore(entries.filter(|entry| {
+            let Some((origin, value)) = origin.zip(entry.value.as_ref()) else { return true };
             let age = self.group.cache().age_of(entry.load_start);
-            previous_release::accepts(origin, entry.value.as_ref(), entry.version, entry.load_start, age)
+            // A load gets its version when it ends.
+            let was_put = entry.load_start == entry.version.reading();
+            origin.loader().accepts_from_older_snapshot(value, age, was_put)
         }));
     }
 
@@ -225,11 +228,11 @@ impl<'a> ThawingGroup<'a> {
 mod tests {
     use std::sync::Arc;
 
-    use futures_util::FutureExt;
+    use futures_util::{FutureExt, future::BoxFuture};
 
     use super::*;
     use crate::{
-        GroupConfig, Member, Members, Node, NodeConfig, Ring,
+        GroupConfig, LoadError, LoadRequest, Loaded, Loader, Member, Members, Node, NodeConfig, Ring,
         group::TIMEOUT_DEFAULT,
         message::{InvalidationTarget, PendingInvalidation},
         support::without_rule,
@@ -237,11 +240,15 @@ mod tests {
     };
 
     fn lone_group() -> Group {
+        lone_group_with(None)
+    }
+
+    fn lone_group_with(loader: Option<Arc<dyn Loader>>) -> Group {
         let (clock, transport) = (Arc::new(TokioClock::new()), Arc::new(FakeNetwork::default()));
         let (name, http) = ("a".into(), "".into());
         let config = NodeConfig { name, http, ring: Ring::Slots, incarnation: 1, seed: 1, clock, transport };
         let node = Node::new(config, Members::new([Member::new("a", "a:1")]).unwrap()).unwrap();
-        node.open_group("g", GroupConfig::default(), None).unwrap()
+        node.open_group("g", GroupConfig::default(), loader).unwrap()
     }
 
     fn entry_from(load_start: HybridTime) -> SavedEntry<'static> {
@@ -276,6 +283,30 @@ mod tests {
             group.cache().store().peek(b"k", group.cache().now()).is_some()
         };
         assert_eq!([is_restored(b"k"), is_restored(b"other")], [false, true]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn older_snapshot_loses_only_the_entries_that_the_origin_refuses() {
+        struct RefusesPuts;
+
+        impl Loader for RefusesPuts {
+            fn load(&self, _: LoadRequest) -> BoxFuture<'_, Result<Loaded, LoadError>> {
+                Box::pin(async { Ok(Loaded::value("v")) })
+            }
+
+            fn accepts_from_older_snapshot(&self, _: &Value, _: Duration, was_put: bool) -> bool {
+                !was_put
+            }
+        }
+
+        let group = lone_group_with(Some(Arc::new(RefusesPuts)));
+        let saved_at_ms = group.node().clock().wall_ms();
+        let put = entry_from(HybridTime::from_bits(saved_at_ms << 16));
+        let load_start = HybridTime::from_bits((saved_at_ms - 1) << 16);
+        let loaded = SavedEntry { key: b"loaded", load_start, ..put.clone() };
+        ThawingGroup::new(&group, None, saved_at_ms).unwrap().restore_older_snapshot([put, loaded].into_iter());
+        let is_cached = |key: &[u8]| group.cache().store().peek(key, group.cache().now()).is_some();
+        assert_eq!([is_cached(b"k"), is_cached(b"loaded")], [false, true]);
     }
 
     #[tokio::test(start_paused = true)]

@@ -21,7 +21,6 @@ use super::{
     backlog::{Backlog, BacklogStats, Destination, Invalidation, MissedInvalidation},
     backlog_full_error,
     keys::{InvalidationOutcome, KeyInvalidator, KeyRemoval},
-    previous_release,
 };
 use crate::{
     Error, ErrorKind,
@@ -252,13 +251,9 @@ impl InvalidationCourier {
 
     /// Asks `peer` to repeat the `pending` invalidations. Returns whether it has agreed.
     pub(crate) async fn hand_over(&self, peer: &str, pending: &[PendingInvalidation], timeout: Duration) -> bool {
-        let deadline = Instant::now() + timeout;
         let call = call::adopt_invalidations(self.cache.peer_name().clone(), pending.to_vec());
         match self.cluster.ask(peer, call, timeout).await {
             Ok(()) => true,
-            Err(failure) if failure.is_unknown_call() => {
-                previous_release::hand_over(&self.cluster, &self.cache, peer, pending, deadline).await
-            }
             Err(failure) => {
                 tracing::debug!(peer, %failure, "a peer has not taken over the pending invalidations");
                 false

@@ -9,7 +9,6 @@
 mod backlog;
 mod courier;
 mod keys;
-pub(super) mod previous_release;
 
 use std::{collections::BTreeSet, future::pending, sync::Arc, time::Duration};
 

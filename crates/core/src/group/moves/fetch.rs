@@ -11,7 +11,6 @@ use super::{
     GroupMoves,
     contents::{ArrivalId, KeyLocation, ValueSource},
     page::{PAGE_TIMEOUT, TRANSFER_TIMEOUT},
-    previous_release,
 };
 use crate::{
     Error, Key, Moment, Peer, Version,
@@ -135,10 +134,8 @@ impl GroupMoves {
         }
         let is_next = matches!(request, PageRequest::Next { .. });
         let fetch = call::fetch_page(self.peer_name(), source, request);
-        let (mut page, next) = self.cluster.ask(holder, fetch, timeout).await?;
+        let (page, next) = self.cluster.ask(holder, fetch, timeout).await?;
         if self.origin.loads_same_values(&page) {
-            page.entries
-                .retain(|entry| previous_release::accepts_entry(self.origin.get(), page.source.as_ref(), entry));
             return Ok((page, next));
         }
         if is_next {
@@ -158,10 +155,7 @@ impl GroupMoves {
         let source = SourceId::Release(Version::ZERO);
         let call = call::fetch_page(self.peer_name(), source, PageRequest::Miss(entry.key.clone()));
         let reply = self.cluster.ask_over(peer, call, PAGE_TIMEOUT).await;
-        reply.is_ok_and(|(page, _)| {
-            self.origin.loads_same_values(&page)
-                && previous_release::accepts_entry(self.origin.get(), page.source.as_ref(), entry)
-        })
+        reply.is_ok_and(|(page, _)| self.origin.loads_same_values(&page))
     }
 
     /// Passes the entries of `keys` to `on_entries`, with the time at which they were requested.

@@ -14,7 +14,6 @@ pub(super) mod contents;
 mod fetch;
 mod offer;
 pub(super) mod page;
-pub(super) mod previous_release;
 
 use std::{
     sync::{Arc, OnceLock, Weak},
@@ -294,7 +293,7 @@ impl GroupMoves {
         if self.journal.newest_version(key).is_some_and(|newest| newest > *version) {
             return false;
         }
-        // The sender may have other settings, or run a release that has cached such keys (G9).
+        // The sender may have other settings, or run 0.2.0, which has cached such keys (G9).
         if self.origin.may_miss_changes(key) {
             return false;
         }

@@ -9,7 +9,6 @@ use crate::{
     Error, ErrorKind, Key, Moment, Peer, Value,
     cluster::Cluster,
     group::{
-        alias,
         answer::{FetchedValue, looks_private},
         cache::LocalCache,
         hot::HotCopies,
@@ -79,9 +78,6 @@ impl PeerResponses {
         // An owner that has the value cached either leases it or omits its load start.
         let was_cached = lease.is_some() || meta.is_some_and(|meta| meta.load_start == HybridTime::default());
         let version = meta.map(|meta| meta.version);
-        // An older release serves an unflushed put with its marks (G9). It does not cache that, so it is no hit.
-        let value =
-            if !was_cached && self.cache.writes_behind() { value.map(|it| alias::take_spelling(it).0) } else { value };
         FetchedValue {
             value,
             version,

@@ -41,7 +41,7 @@ impl WritePath {
             return self.count_write(self.spawn_queued_write(write, admitted).await);
         }
         if let KeySpelling::Alias { canonical, is_stored } = spelling {
-            // This waits for the alias's earlier writes, and drops an entry that an older release has handed over.
+            // This waits for the alias's earlier writes, and drops an entry from before the key was an alias.
             self.spawn_queued_write(invalidation(&write, write.key.clone()), admitted).await?;
             // An unflushed write under the alias could be flushed after one under the canonical key, and undo it.
             if self.journal.newest_version(&write.key).is_none() {
@@ -49,7 +49,7 @@ impl WritePath {
                     WriteOp::Put { value, ttl }
                         if is_stored && (self.origin.is_writable() || self.cache.writes_behind()) =>
                     {
-                        alias::marked_put(value, ttl, &write.key)
+                        WriteOp::Put { value: alias::with_spelling(value, &write.key), ttl }
                     }
                     op => op,
                 };

@@ -91,7 +91,7 @@ impl WritePath {
         mut write: PeerWrite,
         slot: Slot,
     ) -> Result<Version, Error> {
-        alias::restore_ttl(&mut write.op);
+        alias::previous_release::restore_ttl(&mut write.op);
         let admitted = {
             let admission = self.admission.admit_write(&write, slot).await;
             // A previous owner reports that its write has ended. Handle that only after the wait above, because this

@@ -1,7 +1,7 @@
 //! The *shape* of a typed group's value: a checksum of the type for which the value was encoded.
 //!
-//! It follows the media type as a parameter, so it passes through every link, journal and snapshot, also those of a
-//! release that knows no shapes. Only nodes need it, so [`Value::content_type`] leaves it out.
+//! It follows the media type as a parameter, so it passes through every link, journal and snapshot. Only nodes need it,
+//! so [`Value::content_type`] leaves it out.
 
 use super::{TYPED_MARK, Value};
 
@@ -16,8 +16,7 @@ impl Value {
     #[must_use]
     pub fn with_shape(self, shape: u64) -> Value {
         let media_type = self.content_type().unwrap_or("application/octet-stream");
-        let version = previous_release::repeated_version(media_type);
-        let marked = format!("{media_type}{SHAPE_MARK}{shape:0SHAPE_DIGITS$x}{version}");
+        let marked = format!("{media_type}{SHAPE_MARK}{shape:0SHAPE_DIGITS$x}");
         self.with_content_type(marked)
     }
 
@@ -43,23 +42,27 @@ pub(super) fn split_shape(shaped: &str) -> Option<(&str, &str)> {
     if shaped.len() < SHAPE_MARK.len() + SHAPE_DIGITS {
         return None;
     }
-    let shaped = previous_release::without_repeated_version(shaped);
+    let shaped = without_older_suffix(shaped);
     let (rest, shape) = shaped.split_at_checked(shaped.len().checked_sub(SHAPE_DIGITS)?)?;
     Some((rest.strip_suffix(SHAPE_MARK)?, shape))
 }
 
-/// Larder 0.1.1 finds a schema version only at the very end of a media type, so the shape is followed by a copy.
-mod previous_release {
-    const VERSION_MARK: &str = ";larder-schema=";
+/// Removes the copy of the schema version that follows the shape in the values of 0.2.0, also in its stored files.
+#[inline]
+fn without_older_suffix(shaped: &str) -> &str {
+    let digits = shaped.bytes().rev().take_while(u8::is_ascii_digit).count();
+    shaped[..shaped.len() - digits].strip_suffix(";larder-schema=").unwrap_or(shaped)
+}
 
-    pub(super) fn repeated_version(media_type: &str) -> String {
-        let version = media_type.rsplit_once("; larder-schema=");
-        version.map(|(_, version)| [VERSION_MARK, version].concat()).unwrap_or_default()
-    }
+#[cfg(test)]
+mod tests {
+    use super::*;
 
-    #[inline]
-    pub(super) fn without_repeated_version(shaped: &str) -> &str {
-        let digits = shaped.bytes().rev().take_while(u8::is_ascii_digit).count();
-        shaped[..shaped.len() - digits].strip_suffix(VERSION_MARK).unwrap_or(shaped)
+    #[test]
+    fn value_of_0_2_0_has_its_media_type_and_its_shape() {
+        let marked = "application/json; larder-schema=12;larder-shape=8e6d66c3363058b9;larder-schema=12";
+        let value = Value::from("{}").with_content_type(marked);
+        assert_eq!(value.content_type(), Some("application/json; larder-schema=12"));
+        assert_eq!(value.shape(), Some("8e6d66c3363058b9"));
     }
 }

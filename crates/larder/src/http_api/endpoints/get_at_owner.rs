@@ -1,7 +1,7 @@
 //! Has a key's owner answer a `HEAD`, a conditional get or a small range, so that a large value need not travel.
 //!
 //! The owner builds the whole response, and only from its memory. If it has no value, or the response would be large,
-//! or it runs an earlier release, an ordinary get follows.
+//! an ordinary get follows.
 
 use std::{
     hash::{BuildHasher, RandomState},

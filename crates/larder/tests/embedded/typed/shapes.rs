@@ -311,19 +311,10 @@ async fn hit_encodes_nothing() {
 
 /// Pins the marks, because a change makes all programs load their values again.
 #[tokio::test(start_paused = true)]
-async fn clients_see_no_shape_and_larder_0_1_1_finds_the_schema_version() {
-    /// Larder 0.1.1 reads the digits at the end, if the parameter's name precedes them.
-    fn version_for_0_1_1(media_type: &str) -> u32 {
-        let rest = media_type.trim_end_matches(|it: char| it.is_ascii_digit());
-        if rest.ends_with("larder-schema=") { media_type[rest.len()..].parse().unwrap() } else { 0 }
-    }
+async fn only_nodes_see_the_shape() {
     for (version, seen, sent) in [
         (0, "application/json", "application/json;larder-shape=8e6d66c3363058b9"),
-        (
-            12,
-            "application/json; larder-schema=12",
-            "application/json; larder-schema=12;larder-shape=8e6d66c3363058b9;larder-schema=12",
-        ),
+        (12, "application/json; larder-schema=12", "application/json; larder-schema=12;larder-shape=8e6d66c3363058b9"),
     ] {
         let [node] = start().await;
         let builder = node.typed_group::<u32, Old>("rows").schema_version(version);
@@ -331,6 +322,5 @@ async fn clients_see_no_shape_and_larder_0_1_1_finds_the_schema_version() {
         let value = rows.group().get("5").await.unwrap().unwrap();
         assert_eq!((&value[..], value.content_type()), (&br#"{"cents":5}"#[..], Some(seen)));
         assert_eq!(value.marked_content_type(), Some(sent));
-        assert_eq!(version_for_0_1_1(sent), version);
     }
 }

@@ -65,7 +65,7 @@ async fn request_with_a_cookie_gets_an_anonymous_page_only_if_that_is_meant_for_
 }
 
 /// Stores a page as 0.1.1 does, whose second flag says only whether the page is public.
-async fn store_as_previous_release(app: &App, path: &str, lines: &str) {
+async fn store_older_page(app: &App, path: &str, lines: &str) {
     app.send(&format!("GET {path}\n{lines}")).await;
     let mut fields = Vec::new();
     for field in ["larder response 1", "", path] {
@@ -80,7 +80,7 @@ async fn store_as_previous_release(app: &App, path: &str, lines: &str) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn layer_retires_the_pages_of_the_previous_release_that_may_be_personal() {
+async fn layer_retires_the_older_pages_that_may_be_personal() {
     let runs = Arc::default();
     let nodes: [_; 2] = TestCluster::new().start_nodes().await.unwrap();
     // The layer's pages don't record whether it ignored cookies when it stored them.
@@ -97,7 +97,7 @@ async fn layer_retires_the_pages_of_the_previous_release_that_may_be_personal() 
     ];
     for (number, (lines, is_kept)) in cases.into_iter().enumerate() {
         let path = format!("/{number}");
-        store_as_previous_release(&apps[0], &path, lines).await;
+        store_older_page(&apps[0], &path, lines).await;
         let expected = apps[0].run_count() + usize::from(!is_kept);
         for app in &apps {
             assert_eq!(app.send(&format!("GET {path}\n{lines}")).await.run, Some(expected), "{lines}");
@@ -106,7 +106,7 @@ async fn layer_retires_the_pages_of_the_previous_release_that_may_be_personal() 
 }
 
 #[tokio::test(start_paused = true)]
-async fn proxy_keeps_the_pages_of_the_previous_release_that_no_cookie_could_reach() {
+async fn proxy_keeps_the_older_pages_that_no_cookie_could_reach() {
     let bypass = |conditions| {
         let mut rules = SiteRules::default();
         rules.add_bypass(None, &conditions, RuleActions::default());
@@ -129,7 +129,7 @@ async fn proxy_keeps_the_pages_of_the_previous_release_that_no_cookie_could_reac
         let nodes: [_; 2] = TestCluster::new().start_nodes().await.unwrap();
         let apps = nodes.map(|node| App::on(node, &runs, |pages| proxy_layer(pages.core().clone(), &options)));
         sleep(SECOND * 30).await;
-        store_as_previous_release(&apps[0], "/a", lines).await;
+        store_older_page(&apps[0], "/a", lines).await;
         // The node that does not own the page reads only its start.
         for app in &apps {
             assert_eq!(is_hit(app, "HEAD /a").await, is_kept, "case {number}");

@@ -84,7 +84,7 @@ async fn lifetime_behind_a_bare_redirect_leaves_the_groups_stale_windows_by_defa
 }
 
 #[tokio::test]
-async fn private_response_or_request_body_of_the_previous_release_is_refused() {
+async fn private_response_or_request_body_in_an_older_snapshot_is_refused() {
     let config = HttpConfig::new("http://origin/{key}");
     let [default, as_before] = [config.clone(), config.respect_cache_control(false).read_back(false)]
         .map(|config| HttpOrigin::new(config).unwrap());
@@ -97,8 +97,8 @@ async fn private_response_or_request_body_of_the_previous_release_is_refused() {
         (Reuse::default(), true, false),
     ] {
         let value = Value::from("x").with_reuse(reuse);
-        assert_eq!(default.accepts_from_previous_release(&value, age, was_put), is_accepted, "{reuse:?}");
-        assert!(as_before.accepts_from_previous_release(&value, age, was_put), "{reuse:?}");
+        assert_eq!(default.accepts_from_older_snapshot(&value, age, was_put), is_accepted, "{reuse:?}");
+        assert!(as_before.accepts_from_older_snapshot(&value, age, was_put), "{reuse:?}");
     }
 }
 

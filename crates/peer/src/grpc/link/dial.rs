@@ -161,7 +161,7 @@ where
 }
 
 /// Adapts a hyper connection to the `Service` trait that tonic's client requires.
-pub(super) struct Http2Service(pub(super) http2::SendRequest<Body>);
+struct Http2Service(http2::SendRequest<Body>);
 
 impl Service<Request<Body>> for Http2Service {
     type Response = Response<Incoming>;

@@ -4,7 +4,6 @@ mod dial;
 pub(crate) mod exchange;
 mod lane;
 mod member_refusal;
-mod previous_release;
 pub(crate) mod progress;
 #[cfg(feature = "simulation")]
 pub mod simulation;

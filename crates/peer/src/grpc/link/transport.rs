@@ -15,7 +15,7 @@ use http::{
     uri::{Authority, Scheme},
 };
 use larder_core::{
-    Error, ErrorKind, Key, Member, NodeIdentity, PeerClient, Transport, Version,
+    Error, ErrorKind, Member, NodeIdentity, PeerClient, Transport, Version,
     claim::{ControlCall, ControlMessage, ControlReply},
     internal::LinkStatus,
     peer::{PeerError, PeerWrite, Requester},
@@ -32,7 +32,6 @@ use super::{
         Lane, LinkReports, frame_builder,
         pending::{RequestKind, check_not_shutting_down},
     },
-    previous_release::ClientApi,
 };
 use crate::{
     grpc::{
@@ -143,11 +142,6 @@ impl Transport for GrpcTransport {
             // Its reports are not the link's, because the link works without it.
             bulk_lane: lane(LANES_MAX, Arc::default()),
             reports,
-            client_api: ClientApi {
-                address: member.address.to_string(),
-                uri: uri.clone(),
-                security: self.security.clone(),
-            },
         }))
     }
 }
@@ -173,7 +167,6 @@ struct GrpcLink {
     /// has buffered, but TCP shares the network among connections.
     bulk_lane: Arc<Lane>,
     reports: Arc<LinkReports>,
-    client_api: ClientApi,
 }
 
 impl GrpcLink {
@@ -287,10 +280,6 @@ impl PeerClient for GrpcLink {
             let is_watcher = matches!(request.call, ControlCall::Watch(_));
             control::parse_reply(&request.call, if is_watcher { outcome } else { check_not_shutting_down(outcome)? })
         })
-    }
-
-    fn invalidate_as_client(&self, group: Arc<str>, keys: Option<Vec<Key>>, deadline: Instant) -> BoxFuture<'_, bool> {
-        Box::pin(async move { self.client_api.invalidate(&group, keys, deadline).await })
     }
 
     /// The answer may wait behind large values, so bytes that arrive in the second half of the wait count too. Earlier

@@ -283,7 +283,7 @@ impl NodeCheck<'_> {
             } else if group.node().check_quorum().is_err() {
                 "this node lacks its quorum"
             } else {
-                "the other members have copies = 1, run an older version, or have no room in the group's capacity"
+                "the other members have copies = 1, or have no room in the group's capacity"
             };
             let detail = (stats.slots_without_backup > 0).then(|| format!("no member can hold a copy: {reason}"));
             self.found(FindingKind::Copies.of_group(group), stats.slots_without_copy as u64, detail);

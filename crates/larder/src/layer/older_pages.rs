@@ -1,4 +1,4 @@
-//! Decides what becomes of the pages of 0.1.1 and earlier, which arrive from a snapshot or from an old peer.
+//! Decides what becomes of the pages of 0.1.1 and earlier, which snapshots and peers may still hold.
 //!
 //! Those releases stored the response to a request with a cookie if it stated any lifetime, and did not record that the
 //! request had one. Such a page is served only if today's rules would have stored it whatever its request was.

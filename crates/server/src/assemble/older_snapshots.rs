@@ -1,4 +1,4 @@
-//! How the daemon of version 0.1.1 identified an origin in a snapshot, so that an upgrade restarts warm.
+//! How the daemon of version 0.1.1 identified an origin in a snapshot, so that such a file still opens whole.
 //!
 //! It hashed the `Debug` text of its settings, followed by their secrets. This module writes that text by hand.
 

@@ -1,3 +1,5 @@
+//! Decides which values of a snapshot of 0.1.1 or earlier are restored.
+//!
 //! By default, version 0.1.1 cached responses against their `Cache-Control`, and cached the body of a put.
 
 use std::time::Duration;
