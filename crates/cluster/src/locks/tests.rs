@@ -376,6 +376,30 @@ mod by_consul {
         assert!(response.status.is_success());
     }
 
+    #[tokio::test]
+    #[ignore = "needs consul"]
+    async fn lock_is_released_with_or_without_its_second_key() {
+        let server = ConsulServer::start();
+        let (locks, client) = (server.locks(), admin_client(&server.url(), None));
+        drop(acquire_with_retry(&locks, "warm").await);
+        let transact = async |verb: &str, key: &str| {
+            let operations = json!([{ "KV": { "Verb": verb, "Key": key } }]);
+            client.put("/v1/txn", Some(operations)).await.unwrap().status.is_success()
+        };
+        let [key, second_key] = ["larder/locks/nightly-job", "larder/locks/nightly%2Djob"];
+        for has_second_key in [true, false] {
+            let guard = locks.lock("nightly-job").ttl(TEST_TIMEOUT).acquire().await.unwrap();
+            assert!(transact("get", second_key).await);
+            if !has_second_key {
+                assert!(transact("delete", second_key).await);
+            }
+            assert!(guard.release().await.unwrap(), "with a second key: {has_second_key}");
+            assert!(transact("check-not-exists", key).await && transact("check-not-exists", second_key).await);
+        }
+        let next = locks.lock("nightly-job").wait(Duration::ZERO).try_acquire().await.unwrap();
+        assert!(next.is_some(), "a release causes no lock-delay");
+    }
+
     /// Acquires a lock and starts a second acquisition of it. Returns once the second is watching the lock's key.
     async fn holder_and_waiter(consul: &FakeConsul) -> (LockGuard, JoinHandle<Result<LockGuard, Error>>) {
         let service = ConsulLocks::new(ConsulConfig::new(consul.url()), TTL, BootClock, next_seed()).unwrap();

@@ -32,7 +32,7 @@ mod names;
 mod offset;
 mod previous_release;
 
-use std::{pin::pin, sync::Arc, time::Duration};
+use std::{iter, pin::pin, sync::Arc, time::Duration};
 
 use base64::{Engine, engine::general_purpose::STANDARD};
 use bytes::Bytes;
@@ -222,7 +222,7 @@ struct LockKeys {
 
 impl LockKeys {
     fn all(&self) -> impl Iterator<Item = &str> {
-        std::iter::once(&*self.key).chain(self.second.as_deref())
+        iter::once(&*self.key).chain(self.second.as_deref())
     }
 }
 
@@ -292,7 +292,7 @@ impl LockDriver for ConsulLockDriver {
     async fn release(&self, name: &LockName, token: &LockToken) -> Result<bool, Error> {
         let Some(session) = parse_session_id(token) else { return Ok(false) };
         let keys = self.keys(name);
-        let was_held = self.unlock(keys.all(), session).await.map_err(to_lock_error)?;
+        let was_held = self.unlock(&keys, session).await.map_err(to_lock_error)?;
         if was_held {
             self.destroy_session(session).await;
         }
@@ -342,7 +342,7 @@ impl ConsulLockDriver {
 
     /// Unlocks first, because a lock whose session is destroyed stays unavailable for its lock-delay.
     async fn undo_acquisition(self: Arc<Self>, name: LockName, session: String) -> Result<(), Error> {
-        self.unlock(self.keys(&name).all(), &session).await.map_err(to_lock_error)?;
+        self.unlock(&self.keys(&name), &session).await.map_err(to_lock_error)?;
         self.destroy_session(&session).await;
         Ok(())
     }
@@ -410,11 +410,13 @@ impl ConsulLockDriver {
             .ok_or_else(|| RegistryError::Unavailable("Consul returned no index for the lock key".to_owned()))
     }
 
-    /// Releases and deletes the keys if this session holds all of them. Returns whether it did.
-    async fn unlock<'a>(&self, keys: impl IntoIterator<Item = &'a str>, session: &str) -> Result<bool, RegistryError> {
+    /// Releases the lock and deletes its keys if this session holds it. Returns whether it did. The second key may be
+    /// missing, because a later version's node does not lock it.
+    async fn unlock(&self, keys: &LockKeys, session: &str) -> Result<bool, RegistryError> {
         // Use one transaction, or another client could lock the key just before the delete.
-        let free = |key| [self.operation("unlock", key, Some((session, ""))), self.operation("delete", key, None)];
-        let response = self.transact(keys.into_iter().flat_map(free)).await?;
+        let unlock = self.operation("unlock", &keys.key, Some((session, "")));
+        let deletes = keys.all().map(|key| self.operation("delete", key, None));
+        let response = self.transact(iter::once(unlock).chain(deletes)).await?;
         if response.status == StatusCode::CONFLICT {
             return Ok(false);
         }

@@ -1,7 +1,10 @@
-//! The second key of a lock, which version 0.1.1 needs.
+//! The second key of a lock, which version 0.2.0 needs.
 //!
-//! A client may release its lock through any node. If the name has punctuation, a node of 0.1.1 also unlocks a key that
+//! A client may release its lock through any node. If the name has punctuation, a node of 0.2.0 also unlocks a key that
 //! is escaped with `%`, in the same transaction, and releases nothing unless the session holds both keys.
+//!
+//! This version releases a lock without that key, so the next need not lock it. The next must still delete it in a
+//! release, or the end of the session would block this version's nodes for the lock-delay.
 
 use larder_core::lock::LockName;
 use percent_encoding::{NON_ALPHANUMERIC, percent_encode};
