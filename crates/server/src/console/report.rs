@@ -34,8 +34,8 @@ const REASONS_MAX: usize = 64;
 pub(super) enum Question {
     /// Asks for a [`NodeReport`] with the history after the given step.
     State { history_after: u64 },
-    /// Asks for a list that describes the node's entry for a key, and the second copy that it holds. The reply is null if
-    /// the node lacks the group.
+    /// Asks for a list that describes the node's entry for a key, and the second copy that it holds. The reply is null
+    /// if the node lacks the group.
     Entry {
         group: String,
         key: Vec<u8>,

@@ -169,8 +169,8 @@ impl<'a> ThawingGroup<'a> {
         }
     }
 
-    /// Like [`restore`](Self::restore), for a snapshot of 0.1.1 or earlier. That may have entries which the origin would
-    /// not let the group cache today, such as a private response.
+    /// Like [`restore`](Self::restore), for a snapshot of 0.1.1 or earlier. That may have entries which the origin
+    /// would not let the group cache today, such as a private response.
     pub fn restore_older_snapshot<'e>(&self, entries: impl Iterator<Item = SavedEntry<'e>>) {
         let origin = self.group.0.parts.origin.get();
         self.restore(entries.filter(|entry| {

@@ -68,8 +68,8 @@ pub(crate) fn check_hello<'a>(identity: &NodeIdentity, first: &'a Frame) -> Resu
 fn check_protocol_version(hello: &proto::Hello) -> Result<(), Error> {
     let message = if hello.protocol_version < LOWEST_PROTOCOL_VERSION {
         format!(
-            "node \"{:.256}\" is too old to share a cluster with this release: upgrade all nodes to Larder 0.2.0 first, \
-             one release at a time",
+            "node \"{:.256}\" is too old to share a cluster with this release: upgrade all nodes to Larder 0.2.0 \
+             first, one release at a time",
             hello.name
         )
     } else if PROTOCOL_VERSION < hello.lowest_protocol_version {
