@@ -35,8 +35,7 @@ impl EditPath {
         self.send_once(&owner, call).await.ok()
     }
 
-    /// Has `peer` run steps whose scope is [`Node`](crate::internal::EditScope::Node). An earlier release must own
-    /// `key`.
+    /// Has `peer` run steps whose scope is [`Node`](crate::internal::EditScope::Node). It need not own `key`.
     ///
     /// # Errors
     ///

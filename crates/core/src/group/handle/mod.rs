@@ -3,7 +3,6 @@
 //! What no user calls is a method of the part or path that has the state, which Larder's own crates reach from here.
 
 mod gets;
-mod invalidations;
 pub(crate) mod largest;
 mod reports;
 pub(crate) mod saved_values;

@@ -9,7 +9,6 @@
 mod backlog;
 mod courier;
 mod keys;
-pub(super) mod previous_release;
 
 use std::{collections::BTreeSet, future::pending, sync::Arc, time::Duration};
 
@@ -172,11 +171,14 @@ impl InvalidationPath {
         keys.and(whole_group).and(tags.into_iter().collect())
     }
 
-    /// Invalidates the keys of `section` and cancels their fill tickets, on the nodes that have sections.
+    /// Returns false if the transport can't carry the invalidation of a section.
+    #[must_use]
+    pub fn can_invalidate_sections(&self) -> bool {
+        self.cluster.can_broadcast_marks()
+    }
+
+    /// Invalidates the keys of `section` and cancels their fill tickets, on all nodes.
     pub async fn invalidate_section(&self, section: Section, timeout: Duration) -> Result<(), Error> {
-        if !self.cluster.can_broadcast_marks() {
-            return Ok(());
-        }
         self.invalidate_marks(vec![Mark::Tag(section.tag())], timeout).await
     }
 
