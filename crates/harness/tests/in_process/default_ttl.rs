@@ -2,7 +2,7 @@
 
 use larder_core::{Reuse, group::Fill};
 
-use crate::*;
+use crate::{lifetimes::FixedOrigin, *};
 
 const MINUTE: Duration = Duration::from_secs(60);
 const HOUR: Duration = Duration::from_secs(3_600);
@@ -63,21 +63,11 @@ async fn entries_that_arrive_without_a_ttl_get_one_only_if_they_can_be_loaded_ag
     }
 }
 
-/// Answers as an HTTP origin with the default settings does.
-struct AdvisingOrigin(Loaded);
-
-impl Loader for AdvisingOrigin {
-    fn load(&self, _: LoadRequest) -> BoxFuture<'_, Result<Loaded, LoadError>> {
-        Box::pin(async { Ok(self.0.clone()) })
-    }
-
-    fn only_shortens_lifetimes(&self) -> bool {
-        true
-    }
-}
-
+/// Returns the first answer of a node whose origin answers as an HTTP origin with the default settings does.
 async fn answer_of(loaded: Loaded, config: &GroupConfig) -> Answer {
-    Cluster::of(1).loader(Arc::new(AdvisingOrigin(loaded))).config(config).start().await.get(0, "k").await.unwrap()
+    let origin = FixedOrigin { answer: Ok(loaded).into(), only_shortens_lifetimes: true };
+    let cluster = Cluster::of(1).loader(Arc::new(origin)).config(config).start().await;
+    cluster.get(0, "k").await.unwrap()
 }
 
 #[tokio::test(start_paused = true)]

@@ -8,20 +8,27 @@ use crate::*;
 const HOUR: Duration = Duration::from_secs(3_600);
 
 /// Gives every key the same answer.
-struct FixedOrigin(Mutex<Result<Loaded, Error>>);
+pub(crate) struct FixedOrigin {
+    pub(crate) answer: Mutex<Result<Loaded, Error>>,
+    pub(crate) only_shortens_lifetimes: bool,
+}
 
 impl Loader for FixedOrigin {
     fn yields_to_zero_negative_ttl(&self) -> bool {
         true
     }
 
+    fn only_shortens_lifetimes(&self) -> bool {
+        self.only_shortens_lifetimes
+    }
+
     fn load(&self, _: LoadRequest) -> BoxFuture<'_, Result<Loaded, LoadError>> {
-        Box::pin(async { Ok(self.0.lock().clone()?) })
+        Box::pin(async { Ok(self.answer.lock().clone()?) })
     }
 }
 
 async fn node_before(answer: Result<Loaded, Error>, config: &GroupConfig) -> (Cluster, Arc<FixedOrigin>) {
-    let origin = Arc::new(FixedOrigin(Mutex::new(answer)));
+    let origin = Arc::new(FixedOrigin { answer: answer.into(), only_shortens_lifetimes: false });
     (Cluster::of(1).loader(origin.clone()).config(config).start().await, origin)
 }
 
@@ -50,7 +57,7 @@ async fn expiry_at_the_origin_shortens_the_ttl_and_the_stale_windows() {
         let (cluster, origin) =
             node_before(Ok(Loaded::value(Value::from("v").with_expiry(Some(expiry)))), &config).await;
         assert_eq!(cluster.get(0, "k").await.unwrap().ttl_left, Some(ttl));
-        *origin.0.lock() = Err(Error::origin("down"));
+        *origin.answer.lock() = Err(Error::origin("down"));
         sleep(expiry).await;
         assert!(cluster.get(0, "k").await.is_err());
     }
@@ -61,7 +68,7 @@ async fn zero_negative_ttl_outranks_the_origins_lifetime() {
     let config = GroupConfig { negative_ttl: Duration::ZERO, ..GroupConfig::default() };
     let (cluster, origin) = node_before(Ok(Loaded::nothing().with_ttl(HOUR)), &config).await;
     assert_eq!(cluster.get(0, "k").await.unwrap().value, None);
-    *origin.0.lock() = Ok(Loaded::value("v"));
+    *origin.answer.lock() = Ok(Loaded::value("v"));
     assert_eq!(text(&cluster.get(0, "k").await.unwrap()), "v");
 }
 
@@ -90,7 +97,7 @@ async fn origins_stale_window_covers_its_failures_but_not_a_withdrawn_key() {
         [(Error::origin(503), true), (Error::origin(451).withdrawing_key(), false), (Error::origin(503), false)]
     {
         sleep(5 * SECOND).await;
-        *origin.0.lock() = Err(error);
+        *origin.answer.lock() = Err(error);
         assert_eq!(cluster.get(0, "k").await.is_ok(), is_served);
     }
 }

@@ -76,6 +76,13 @@ pub(crate) async fn assert_all_succeed<T>(tasks: impl IntoIterator<Item = tokio:
     }
 }
 
+/// Returns how long a request takes, which must succeed.
+pub(crate) async fn time_to_succeed<T>(request: impl Future<Output = Result<T, Error>>) -> Duration {
+    let start = Instant::now();
+    request.await.unwrap();
+    start.elapsed()
+}
+
 /// Returns the keys `k0`, `k1` and so on.
 pub(crate) fn numbered_keys(count: usize) -> Vec<String> {
     (0..count).map(|number| format!("k{number}")).collect()

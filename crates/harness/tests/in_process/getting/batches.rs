@@ -10,29 +10,15 @@ pub(super) fn spawn_batch(cluster: &Cluster, index: usize, key: &str) -> GetTask
     tokio::spawn(async move { group.get_many(&keys, TIMEOUT).await?.remove(0) })
 }
 
+/// Asserts that each key has the first value of a [`FakeOrigin`], or none if it is missing there.
 pub(super) fn assert_loaded(keys: &[String], answers: Vec<Result<Answer, Error>>) {
-    let values = Vec::from_iter(answers.into_iter().map(|answer| text(&answer.unwrap()).to_owned()));
-    assert_eq!(values, Vec::from_iter(keys.iter().map(|key| format!("{key}=0"))));
+    let values = answers.into_iter().map(|answer| answer.unwrap().value.map(|value| value.to_vec()));
+    let expected = keys.iter().map(|key| (!key.starts_with("missing")).then(|| format!("{key}=0").into_bytes()));
+    assert_eq!(Vec::from_iter(values), Vec::from_iter(expected));
 }
 
 pub(super) fn requests_at_owner(cluster: &Cluster, key: &str) -> u64 {
     cluster.groups[cluster.owner(key)].stats().server_requests.of(Protocol::Grpc).sum()
-}
-
-#[tokio::test(start_paused = true)]
-async fn batch_keeps_a_hot_copy_unless_it_was_revoked_in_transit() {
-    let cluster = Cluster::of(3).start().await;
-    let key = cluster.key_owned_by(0);
-    cluster.put(0, &key, "old").await.unwrap();
-    make_hot(&cluster, &key, &[2]).await;
-    cluster.filter(0).hold_responses();
-    let early = spawn_batch(&cluster, 1, &key);
-    run_ready_tasks().await;
-    cluster.put(0, &key, "new").await.unwrap();
-    cluster.filter(0).release_responses();
-    assert_eq!(text(&early.await.unwrap().unwrap()), "old", "the get started before the write");
-    assert_eq!(text(&spawn_batch(&cluster, 1, &key).await.unwrap().unwrap()), "new");
-    assert!(is_hot(&cluster.get(1, &key).await.unwrap()));
 }
 
 #[tokio::test(start_paused = true)]
@@ -60,11 +46,14 @@ async fn batch_turns_to_stand_ins_and_keeps_the_order_of_its_keys() {
 #[tokio::test(start_paused = true)]
 async fn cancelled_batch_sends_nothing() {
     let cluster = Cluster::of(2).loading().start().await;
-    let group = &cluster.groups[cluster.stand_in("k")];
-    // One poll queues the request, which the link's task has yet to send.
-    assert!(group.get_many(&["k"], TIMEOUT).now_or_never().is_none());
-    run_ready_tasks().await;
-    assert_eq!(requests_at_owner(&cluster, "k"), 0);
+    for is_cancelled in [true, false] {
+        let mut batch = Box::pin(cluster.groups[cluster.stand_in("k")].get_many(&["k"], TIMEOUT));
+        // One poll queues the request, which the link's task has yet to send.
+        assert!(batch.as_mut().now_or_never().is_none());
+        let _kept = (!is_cancelled).then_some(batch);
+        run_ready_tasks().await;
+        assert_eq!(requests_at_owner(&cluster, "k"), u64::from(!is_cancelled));
+    }
 }
 
 #[tokio::test(start_paused = true)]
@@ -130,9 +119,7 @@ async fn lone_load_of_a_stand_in_waits_for_no_others() {
     let elapsed = async |batch_len_max| {
         let cluster = Cluster::of(3).joining(2).origin(FakeOrigin::new(batch_len_max)).start().await;
         cluster.power_off(1);
-        let start = Instant::now();
-        cluster.get(0, &cluster.key_owned_by(1)).await.unwrap();
-        start.elapsed()
+        time_to_succeed(cluster.get(0, &cluster.key_owned_by(1))).await
     };
     assert_eq!(elapsed(500).await, elapsed(1).await);
 }

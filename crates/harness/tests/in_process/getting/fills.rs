@@ -2,11 +2,12 @@
 
 use std::future::pending;
 
+use futures_util::{FutureExt, StreamExt, stream::FuturesUnordered};
 use larder_core::{
     group::{Fill, FillTicket, WriteOptions},
     peer::WriteOp,
 };
-use tokio::task::{JoinHandle, JoinSet};
+use tokio::task::JoinHandle;
 
 use crate::*;
 
@@ -41,19 +42,15 @@ async fn crowd(
     count: usize,
     load: fn(usize) -> Result<Option<Value>, LoadError>,
 ) -> (Vec<Result<Option<Value>, Error>>, usize) {
-    let (loads, mut callers) = (Arc::new(AtomicUsize::new(0)), JoinSet::new());
-    for index in nodes.iter().cycle().take(count * nodes.len()) {
-        let (group, loads) = (cluster.groups[*index].clone(), loads.clone());
-        callers.spawn(async move {
-            let slow_load = async || {
-                let number = loads.fetch_add(1, Relaxed);
-                sleep(LOAD_TIME).await;
-                load(number)
-            };
-            group.get_with("k", slow_load).await.map(|answer| answer.value)
-        });
-    }
-    (callers.join_all().await, loads.load(Relaxed))
+    let loads = AtomicUsize::new(0);
+    let slow_load = async || {
+        let number = loads.fetch_add(1, Relaxed);
+        sleep(LOAD_TIME).await;
+        load(number)
+    };
+    let call = async |index: &usize| cluster.groups[*index].get_with("k", slow_load).await.map(|answer| answer.value);
+    let callers = FuturesUnordered::from_iter(nodes.iter().cycle().take(count * nodes.len()).map(call));
+    (callers.collect().await, loads.load(Relaxed))
 }
 
 fn tagged(value: &'static str, tag: &str) -> Value {
@@ -77,7 +74,7 @@ async fn plain_get_does_not_wait_for_a_ticket() {
     let cluster = Cluster::of(3).start().await;
     let (_ticket, started) = (ticket(&cluster, 0, "k").await, Instant::now());
     for index in 0..3 {
-        assert_eq!(cluster.get(index, "k").await.unwrap().value, None);
+        assert_eq!(cluster.read(index, "k").await, None);
     }
     assert_eq!(started.elapsed(), Duration::ZERO);
 }
@@ -95,8 +92,8 @@ async fn not_found_is_shared_and_cached_for_the_negative_ttl() {
 
 #[tokio::test(start_paused = true)]
 async fn waiters_hear_not_found_even_if_it_is_not_cached() {
-    let cluster =
-        Cluster::of(3).config(&GroupConfig { negative_ttl: Duration::ZERO, ..GroupConfig::default() }).start().await;
+    let config = GroupConfig { negative_ttl: Duration::ZERO, ..GroupConfig::default() };
+    let cluster = Cluster::of(3).config(&config).start().await;
     let [owner, holder, other] = cluster.roles("k");
     let first = ticket(&cluster, holder, "k").await;
     let mut waiters = Vec::new();
@@ -138,8 +135,8 @@ async fn failure_reaches_neither_a_waiter_for_a_ticket_nor_a_later_caller() {
 #[tokio::test(start_paused = true)]
 async fn waiters_of_get_with_outlast_a_holder_that_is_cancelled_or_fails_after_its_time() {
     for is_cancelled in [true, false] {
-        let cluster =
-            Cluster::of(3).config(&GroupConfig { hard_timeout: FILL_TIME, ..GroupConfig::default() }).start().await;
+        let config = GroupConfig { hard_timeout: FILL_TIME, ..GroupConfig::default() };
+        let cluster = Cluster::of(3).config(&config).start().await;
         let group = cluster.groups[0].clone();
         let fail_late = async || {
             sleep(FILL_TIME + LOAD_TIME / 2).await;
@@ -243,7 +240,7 @@ async fn short_timeout_of_one_caller_does_not_fail_those_that_share_its_request(
     let patient = async {
         tokio::task::yield_now().await;
         let mut get = std::pin::pin!(group.get_or_ticket("k", FILL_TIME, TIMEOUT));
-        assert!(futures_util::FutureExt::now_or_never(&mut get).is_none());
+        assert!(get.as_mut().now_or_never().is_none());
         sleep(LOAD_TIME / 2).await;
         get.await
     };
@@ -280,8 +277,9 @@ async fn put_during_a_load_wins_and_the_holder_still_gets_its_own_value() {
 #[tokio::test(start_paused = true)]
 async fn fill_is_refused_if_its_tag_or_group_was_invalidated_during_the_load() {
     let cluster = Cluster::of(3).start().await;
-    let [red, blue, absent] =
-        [ticket(&cluster, 0, "r").await, ticket(&cluster, 0, "b").await, ticket(&cluster, 0, "a").await];
+    let red = ticket(&cluster, 0, "r").await;
+    let blue = ticket(&cluster, 0, "b").await;
+    let absent = ticket(&cluster, 0, "a").await;
     cluster.groups[1].invalidate_tags(&["red"], TIMEOUT).await.unwrap();
     assert!(!red.fill(tagged("v", "red"), None).await.unwrap());
     assert!(blue.fill(tagged("v", "blue"), None).await.unwrap());
@@ -474,8 +472,8 @@ async fn fills_do_not_wait_for_the_leases_of_a_new_node_but_puts_do() {
 
 #[tokio::test(start_paused = true)]
 async fn fill_revokes_the_hot_copies_of_a_value_that_its_owner_has_evicted() {
-    let cluster =
-        Cluster::of(3).config(&GroupConfig { capacity_bytes: 16 << 10, ..GroupConfig::default() }).start().await;
+    let config = GroupConfig { capacity_bytes: 16 << 10, ..GroupConfig::default() };
+    let cluster = Cluster::of(3).config(&config).start().await;
     let [owner, other, _] = cluster.roles("k");
     cluster.put(owner, "k", "old").await.unwrap();
     make_hot(&cluster, "k", &[other]).await;

@@ -1,6 +1,7 @@
 //! Tests of hot copies: when leases are granted, and that a write is acknowledged only after every copy is revoked or
 //! expired (L1, L2, P2, P4, G6).
 
+use super::batches::{requests_at_owner, spawn_batch};
 use crate::*;
 
 const LEASE: Duration = SECOND;
@@ -9,28 +10,28 @@ fn leases_granted(cluster: &Cluster, index: usize) -> u64 {
     cluster.groups[index].stats().leases.sum()
 }
 
-/// Starts three nodes, and returns a key of node 0, whose value is `old`.
-async fn start_with_old_value() -> (Cluster, String) {
+/// Starts three nodes, and returns a key of node 0, whose value `old` the `holders` have hot copies of.
+async fn start_with_copies(holders: &[usize]) -> (Cluster, String) {
     let cluster = Cluster::of(3).start().await;
     let key = cluster.key_owned_by(0);
     cluster.put(0, &key, "old").await.unwrap();
+    make_hot(&cluster, &key, holders).await;
     (cluster, key)
 }
 
 #[tokio::test(start_paused = true)]
 async fn hot_key_is_served_locally_until_its_lease_expires() {
-    let (cluster, key) = start_with_old_value().await;
+    let (cluster, key) = start_with_copies(&[]).await;
     assert!(!is_hot(&cluster.get(1, &key).await.unwrap()), "one get does not make a key hot");
     make_hot(&cluster, &key, &[1]).await;
-    let requests = || cluster.groups[0].stats().server_requests.of(Protocol::Grpc).sum();
-    let requests_before = requests();
+    let requests_before = requests_at_owner(&cluster, &key);
     for _ in 0..GETS_UNTIL_HOT {
         assert_eq!(text(&cluster.get(1, &key).await.unwrap()), "old");
     }
-    assert_eq!(requests(), requests_before);
+    assert_eq!(requests_at_owner(&cluster, &key), requests_before);
     sleep(LEASE).await;
     assert!(!is_hot(&cluster.get(1, &key).await.unwrap()));
-    assert_eq!(requests(), requests_before + 1);
+    assert_eq!(requests_at_owner(&cluster, &key), requests_before + 1);
 }
 
 #[tokio::test(start_paused = true)]
@@ -59,30 +60,26 @@ async fn hot_copy_never_outlives_the_ttl() {
 /// Hot copies are revoked before a write is acknowledged, so even an immediate read sees it (P4).
 #[tokio::test(start_paused = true)]
 async fn acknowledged_write_is_visible_on_every_node() {
-    let (cluster, key) = start_with_old_value().await;
+    let (cluster, key) = start_with_copies(&[]).await;
     for (writer, value) in [(0, "one"), (1, "two"), (2, "three")] {
         make_hot(&cluster, &key, &[1, 2]).await;
-        let start = Instant::now();
-        cluster.put(writer, &key, value).await.unwrap();
-        assert!(start.elapsed() < LEASE / 2, "copies are revoked, not waited for");
+        let waited = time_to_succeed(cluster.put(writer, &key, value)).await;
+        assert!(waited < LEASE / 2, "copies are revoked, not waited for");
         cluster.assert_read(0..3, &key, value).await;
     }
     make_hot(&cluster, &key, &[1, 2]).await;
     cluster.delete(1, &key).await.unwrap();
     for index in 0..3 {
-        assert_eq!(cluster.get(index, &key).await.unwrap().value, None);
+        assert_eq!(cluster.read(index, &key).await, None);
     }
 }
 
 /// If a lease cannot be revoked, the owner waits until it expires (L2).
 #[tokio::test(start_paused = true)]
 async fn write_waits_out_the_lease_of_an_unreachable_holder() {
-    let (cluster, key) = start_with_old_value().await;
-    make_hot(&cluster, &key, &[1]).await;
+    let (cluster, key) = start_with_copies(&[1]).await;
     cluster.hold(1);
-    let start = Instant::now();
-    cluster.put(2, &key, "new").await.unwrap();
-    let waited = start.elapsed();
+    let waited = time_to_succeed(cluster.put(2, &key, "new")).await;
     assert!(waited > LEASE / 2 && waited <= LEASE + Duration::from_millis(5), "{waited:?}");
     // The holder's copy has expired by now.
     cluster.release(1);
@@ -91,22 +88,18 @@ async fn write_waits_out_the_lease_of_an_unreachable_holder() {
 
 #[tokio::test(start_paused = true)]
 async fn write_waits_out_the_lease_of_a_departed_holder() {
-    let (cluster, key) = start_with_old_value().await;
-    make_hot(&cluster, &key, &[1]).await;
+    let (cluster, key) = start_with_copies(&[1]).await;
     cluster.unlist(1);
     assert_eq!(cluster.owner(&key), 0);
-    let start = Instant::now();
-    cluster.put(0, &key, "new").await.unwrap();
-    let waited = start.elapsed();
+    let waited = time_to_succeed(cluster.put(0, &key, "new")).await;
     assert!(waited > LEASE / 2 && waited <= LEASE, "{waited:?}");
 }
 
 /// Revocation detaches the pending request, so a copy leased before a write is not cached after it (P4, G6).
 #[tokio::test(start_paused = true)]
 async fn hot_copy_revoked_in_transit_is_not_cached() {
-    let (cluster, key) = start_with_old_value().await;
     // Make the key hot through node 2, so that the first response to node 1 carries a lease.
-    make_hot(&cluster, &key, &[2]).await;
+    let (cluster, key) = start_with_copies(&[2]).await;
     let leases_before = leases_granted(&cluster, 0);
     cluster.filter(0).hold_responses();
     let early = cluster.spawn_get(1, &key);
@@ -119,11 +112,23 @@ async fn hot_copy_revoked_in_transit_is_not_cached() {
     assert_eq!(text(&cluster.get(1, &key).await.unwrap()), "new");
 }
 
+#[tokio::test(start_paused = true)]
+async fn batch_keeps_a_hot_copy_unless_it_was_revoked_in_transit() {
+    let (cluster, key) = start_with_copies(&[2]).await;
+    cluster.filter(0).hold_responses();
+    let early = spawn_batch(&cluster, 1, &key);
+    run_ready_tasks().await;
+    cluster.put(0, &key, "new").await.unwrap();
+    cluster.filter(0).release_responses();
+    assert_eq!(text(&early.await.unwrap().unwrap()), "old", "the get started before the write");
+    assert_eq!(text(&spawn_batch(&cluster, 1, &key).await.unwrap().unwrap()), "new");
+    assert!(is_hot(&cluster.get(1, &key).await.unwrap()));
+}
+
 /// The holder counts a lease from its request and the owner from its response, so the copy always expires first (L1).
 #[tokio::test(start_paused = true)]
 async fn holder_counts_its_lease_from_when_it_sent_the_request() {
-    let (cluster, key) = start_with_old_value().await;
-    make_hot(&cluster, &key, &[2]).await;
+    let (cluster, key) = start_with_copies(&[2]).await;
     cluster.filter(0).hold_responses();
     let early = cluster.spawn_get(1, &key);
     run_ready_tasks().await;
@@ -158,13 +163,11 @@ async fn first_write_after_startup_waits_for_one_lease() {
     for (nodes, wait) in [(Cluster::of(3).without_quorum(), 501..=1_000), (Cluster::of(3), 3_000..=3_500)] {
         let cluster = nodes.start_paused();
         cluster.resume_all_tasks();
-        let start = Instant::now();
         let key = cluster.key_owned_by(0);
-        cluster.put(0, &key, "v").await.unwrap();
-        assert!(wait.contains(&start.elapsed().as_millis()), "{:?}", start.elapsed());
-        let start = Instant::now();
-        cluster.put(0, &key, "w").await.unwrap();
-        assert_eq!(start.elapsed(), Duration::ZERO, "only the first write waits");
+        let waited = time_to_succeed(cluster.put(0, &key, "v")).await;
+        assert!(wait.contains(&waited.as_millis()), "{waited:?}");
+        let waited = time_to_succeed(cluster.put(0, &key, "w")).await;
+        assert_eq!(waited, Duration::ZERO, "only the first write waits");
     }
 }
 
@@ -173,7 +176,7 @@ async fn first_write_after_startup_waits_for_one_lease() {
 #[tokio::test(start_paused = true)]
 async fn new_owner_waits_out_leases_from_before_the_previous_owners_restart() {
     for has_served in [true, false] {
-        let (mut cluster, key) = start_with_old_value().await;
+        let (mut cluster, key) = start_with_copies(&[]).await;
         let requester = cluster.third_node(&key);
         make_hot(&cluster, &key, &[requester]).await;
         let drained = cluster.members_with(&[(0, MemberState::Draining)]);

@@ -95,13 +95,7 @@ async fn get_many_batches_local_keys_and_preserves_order() {
     let keys: Vec<String> =
         (0..50).map(|n| if n % 10 == 7 { format!("missing{n}") } else { format!("k{n}") }).collect();
     let answers = cluster.groups[0].get_many(&keys, TIMEOUT).await.unwrap();
-    for (key, answer) in keys.iter().zip(&answers) {
-        let answer = answer.as_ref().unwrap();
-        match key.starts_with("missing") {
-            true => assert_eq!(answer.value, None),
-            false => assert_eq!(text(answer), format!("{key}=0")),
-        }
-    }
+    assert_loaded(&keys, answers);
     assert_eq!(cluster.origin.requests(), 1);
     cluster.groups[0].get_many(&keys, TIMEOUT).await.unwrap();
     assert_eq!(cluster.origin.requests(), 1, "all keys are cached, including missing ones");

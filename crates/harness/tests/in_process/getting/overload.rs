@@ -82,39 +82,28 @@ struct TimedResult {
     latency: Duration,
 }
 
-/// Sends `per_second` evenly spaced requests per second. Returns the results, grouped by the second in which each
-/// request started.
-async fn send_at_rate<F>(per_second: usize, seconds: usize, request: impl Fn(usize) -> F) -> Vec<Vec<TimedResult>>
+/// The results, grouped by the second in which each request started.
+type BySecond = Vec<Vec<TimedResult>>;
+
+/// Sends `per_second` evenly spaced requests per second.
+async fn send_at_rate<F>(per_second: usize, seconds: usize, request: impl Fn(usize) -> F) -> BySecond
 where
     F: Future<Output = Result<(), Error>> + Send + 'static,
 {
     let start = Instant::now();
-    let mut tasks_by_second = Vec::new();
-    for second in 0..seconds {
-        let mut tasks = Vec::new();
-        for offset in 0..per_second {
-            let place = second * per_second + offset;
-            sleep_until(start + Duration::from_secs_f64(place as f64 / per_second as f64)).await;
-            let (request, started) = (request(place), Instant::now());
-            tasks.push(tokio::spawn(async move { TimedResult { result: request.await, latency: started.elapsed() } }));
-        }
-        tasks_by_second.push(tasks);
+    let mut tasks = Vec::new();
+    for place in 0..seconds * per_second {
+        sleep_until(start + Duration::from_secs_f64(place as f64 / per_second as f64)).await;
+        let request = request(place);
+        let started = Instant::now();
+        tasks.push(tokio::spawn(async move { TimedResult { result: request.await, latency: started.elapsed() } }));
     }
-    let mut results = Vec::new();
-    for tasks in tasks_by_second {
-        results.push(try_join_all(tasks).await.unwrap());
-    }
-    results
+    let mut results = try_join_all(tasks).await.unwrap().into_iter();
+    (0..seconds).map(|_| results.by_ref().take(per_second).collect()).collect()
 }
 
 /// Gets a new key with every request, round-robin across the nodes.
-async fn generate_misses(
-    cluster: &Cluster,
-    per_second: usize,
-    seconds: usize,
-    timeout: Duration,
-    name: &str,
-) -> Vec<Vec<TimedResult>> {
+async fn send_misses(cluster: &Cluster, per_second: usize, seconds: usize, timeout: Duration, name: &str) -> BySecond {
     let get = |place: usize| {
         let (group, key) = (cluster.groups[place % cluster.groups.len()].clone(), format!("{name}{place}"));
         async move { group.get(key, timeout).await.map(drop) }
@@ -154,7 +143,7 @@ fn per_node_limit() -> GroupConfig {
 /// Asserts that goodput stays near the origin's capacity and that the concurrency limit is never exceeded.
 async fn assert_steady(nodes: usize, config: &GroupConfig, per_second: usize, seconds: usize, timeout: Duration) {
     let (cluster, origin) = start(nodes, config).await;
-    let overload = generate_misses(&cluster, per_second, seconds, timeout, "over").await;
+    let overload = send_misses(&cluster, per_second, seconds, timeout, "over").await;
     assert_goodput(&overload, 4, &format!("{nodes} nodes, {per_second} misses a second, {timeout:?} each"));
     assert!(origin.in_flight_max.load(Relaxed) <= ORIGIN_WORKERS, "{:?} at once", origin.in_flight_max);
 }
@@ -198,19 +187,19 @@ async fn backlog_from_the_start_of_an_overload_is_answered_within_three_seconds(
 
 #[tokio::test(start_paused = true)]
 async fn two_seconds_after_an_overload_all_misses_succeed() {
-    for (factor, timeout) in [(2, 1), (4, 10)] {
+    for (factor, timeout) in [(2, SECOND), (4, 10 * SECOND)] {
         let (cluster, _) = start(3, &shared_budget()).await;
-        let overload = generate_misses(&cluster, CAPACITY * factor, 4, Duration::from_secs(timeout), "over");
+        let overload = send_misses(&cluster, CAPACITY * factor, 4, timeout, "over");
         let after = async {
             sleep(4 * SECOND).await;
-            generate_misses(&cluster, CAPACITY * 7 / 10, 5, Duration::from_secs(timeout), "after").await
+            send_misses(&cluster, CAPACITY * 7 / 10, 5, timeout, "after").await
         };
         let (_, after) = tokio::join!(overload, after);
         for results in &after[2..] {
-            assert_eq!(count_successes(results), results.len(), "{factor} times, {timeout} s");
+            assert_eq!(count_successes(results), results.len(), "{factor} times, {timeout:?}");
         }
         let slowest = after[4].iter().map(|results| results.latency).max().unwrap();
-        assert!(slowest <= ORIGIN_LATENCY * 2, "{factor} times, {timeout} s: {slowest:?}");
+        assert!(slowest <= ORIGIN_LATENCY * 2, "{factor} times, {timeout:?}: {slowest:?}");
     }
 }
 
@@ -239,7 +228,7 @@ async fn closed_loop_callers_are_all_served() {
 async fn writes_are_neither_starved_nor_reordered_under_overload() {
     let origin = BusyOrigin::new();
     let cluster = Cluster::of(3).write_through_to(origin.clone()).config(&shared_budget()).start().await;
-    let loads = generate_misses(&cluster, CAPACITY * 3, 6, 10 * SECOND, "over");
+    let loads = send_misses(&cluster, CAPACITY * 3, 6, 10 * SECOND, "over");
     let put = |place: usize| {
         let group = cluster.groups[place % 3].clone();
         let key = format!("written{}", place % 50);
@@ -272,7 +261,7 @@ async fn goodput_of_writes_holds_under_overload() {
         };
         let (mut results, loads) = tokio::join!(
             send_at_rate(per_second, from + 3, put),
-            generate_misses(&cluster, misses, from + 3, timeout, "miss")
+            send_misses(&cluster, misses, from + 3, timeout, "miss")
         );
         results.iter_mut().zip(loads).for_each(|(writes, loads)| writes.extend(loads));
         assert_goodput(&results, from, &format!("{per_second} writes and {misses} misses a second"));
@@ -282,7 +271,7 @@ async fn goodput_of_writes_holds_under_overload() {
 #[tokio::test(start_paused = true)]
 async fn budget_that_the_nodes_cannot_divide_evenly_is_used_in_full() {
     let (cluster, origin) = start(3, &GroupConfig { origin_budget: 8, ..GroupConfig::default() }).await;
-    generate_misses(&cluster, CAPACITY, 1, SECOND, "over").await;
+    send_misses(&cluster, CAPACITY, 1, SECOND, "over").await;
     assert_eq!(origin.in_flight_max.load(Relaxed), 8);
 }
 
@@ -301,7 +290,7 @@ async fn rejected_load_does_not_keep_an_earlier_load_from_being_cached() {
 }
 
 /// Gets the same 300 keys round-robin.
-async fn get_working_set(cluster: &Cluster, per_second: usize, seconds: usize) -> Vec<Vec<TimedResult>> {
+async fn get_working_set(cluster: &Cluster, per_second: usize, seconds: usize) -> BySecond {
     let get = |place: usize| {
         let (group, key) = (cluster.groups[0].clone(), format!("known{}", place % 300));
         async move { group.get(key, 10 * SECOND).await.map(drop) }
@@ -332,8 +321,8 @@ async fn loads_back_off_during_an_origin_outage_and_resume_afterwards() {
             assert!(error.is_origin() && has_cause, "{error:?}");
         }
         let refused = during_outage.iter().flatten().filter_map(|results| results.result.as_ref().err());
-        let with_retry_after =
-            refused.filter(|error| error.retry_after().is_some() && error.message().contains(" ms")).count();
+        let has_retry_after = |error: &&Error| error.retry_after().is_some() && error.message().contains(" ms");
+        let with_retry_after = refused.filter(has_retry_after).count();
         assert!(with_retry_after + requests >= if stale_if_error.is_zero() { 6_000 } else { 0 });
 
         origin.is_unavailable.store(false, Relaxed);

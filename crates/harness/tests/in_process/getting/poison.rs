@@ -94,25 +94,25 @@ async fn keys_that_have_loaded_do_not_wait_for_the_rest_of_their_batch() {
     assert_eq!(failed, [19, 39, 59, 79, 99].map(name));
 }
 
-#[tokio::test(start_paused = true)]
-async fn batch_is_not_retried_per_key_if_all_keys_fail() {
-    let keys = numbered_keys(100);
+async fn assert_few_requests_if_all_keys_fail(len: usize) {
+    let keys = numbered_keys(len);
     let origin = BatchFailingLoader { is_unavailable: true.into(), ..BatchFailingLoader::default() };
     let (failed, requests) = failed_keys_and_request_count(origin, &keys).await;
-    assert_eq!(failed.len(), keys.len());
-    assert!(requests <= 10, "{requests} requests");
+    assert_eq!(failed, keys);
+    // Two batch requests, and eight single keys.
+    assert!(requests <= 10, "{requests} requests for {len} keys");
+}
+
+#[tokio::test(start_paused = true)]
+async fn batch_is_not_retried_per_key_if_all_keys_fail() {
+    assert_few_requests_if_all_keys_fail(100).await;
 }
 
 /// A cluster splits a `get_many` among the owners, so most batches are small.
 #[tokio::test(start_paused = true)]
 async fn small_batch_is_not_retried_per_key_if_all_keys_fail() {
     for len in [2, 8, 12, 17, 25, 31, 32, 33, 64] {
-        let keys = numbered_keys(len);
-        let origin = BatchFailingLoader { is_unavailable: true.into(), ..BatchFailingLoader::default() };
-        let (failed, requests) = failed_keys_and_request_count(origin, &keys).await;
-        assert_eq!(failed, keys);
-        // Two batch requests, and eight single keys.
-        assert!(requests <= 10, "{requests} requests for {len} keys");
+        assert_few_requests_if_all_keys_fail(len).await;
     }
 }
 

@@ -8,14 +8,20 @@ fn config() -> GroupConfig {
     with_exact_ttl(10 * SECOND)
 }
 
-async fn single_node(config: &GroupConfig) -> Cluster {
-    Cluster::of(1).loading().config(config).start().await
+fn with_stale_if_error() -> GroupConfig {
+    GroupConfig { stale_if_error: 60 * SECOND, ..config() }
+}
+
+/// Starts a node, and returns its answer to a first get of `k`.
+async fn load_once(config: &GroupConfig) -> (Cluster, Answer) {
+    let cluster = Cluster::of(1).loading().config(config).start().await;
+    let first = cluster.get(0, "k").await.unwrap();
+    (cluster, first)
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_value_is_served_until_its_ttl_and_not_beyond() {
-    let cluster = single_node(&config()).await;
-    let first = cluster.get(0, "k").await.unwrap();
+    let (cluster, first) = load_once(&config()).await;
     assert_eq!(first.ttl_left, Some(10 * SECOND));
     advance(Duration::from_millis(9_999)).await;
     let hit = cluster.get(0, "k").await.unwrap();
@@ -29,8 +35,7 @@ async fn a_value_is_served_until_its_ttl_and_not_beyond() {
 /// A load that returns the same bytes keeps the version, as long as the old entry is still in the store (V3).
 #[tokio::test(start_paused = true)]
 async fn reloading_identical_bytes_keeps_the_version() {
-    let cluster = single_node(&GroupConfig { stale_if_error: 60 * SECOND, ..config() }).await;
-    let first = cluster.get(0, "k").await.unwrap();
+    let (cluster, first) = load_once(&with_stale_if_error()).await;
     advance(11 * SECOND).await;
     let second = cluster.get(0, "k").await.unwrap();
     assert_eq!(second.version, first.version);
@@ -42,8 +47,7 @@ async fn reloading_identical_bytes_keeps_the_version() {
 
 #[tokio::test(start_paused = true)]
 async fn stale_while_revalidate_serves_the_old_value_and_refreshes_once() {
-    let cluster = single_node(&GroupConfig { stale_while_revalidate: 5 * SECOND, ..config() }).await;
-    cluster.get(0, "k").await.unwrap();
+    let (cluster, _) = load_once(&GroupConfig { stale_while_revalidate: 5 * SECOND, ..config() }).await;
     cluster.origin.change("k");
     cluster.origin.close_gate();
     advance(12 * SECOND).await;
@@ -63,8 +67,7 @@ async fn stale_while_revalidate_serves_the_old_value_and_refreshes_once() {
 
 #[tokio::test(start_paused = true)]
 async fn stale_if_error_serves_the_old_value_when_the_origin_fails() {
-    let cluster = single_node(&GroupConfig { stale_if_error: 60 * SECOND, ..config() }).await;
-    cluster.get(0, "k").await.unwrap();
+    let (cluster, _) = load_once(&with_stale_if_error()).await;
     cluster.origin.set_mode(FakeOriginMode::Failing);
     advance(30 * SECOND).await;
     let stale = cluster.get(0, "k").await.unwrap();
@@ -77,8 +80,7 @@ async fn stale_if_error_serves_the_old_value_when_the_origin_fails() {
 /// A value that was overwritten, deleted or invalidated must not be used as a stale fallback (P6).
 #[tokio::test(start_paused = true)]
 async fn deleted_value_is_never_served_stale() {
-    let cluster = single_node(&GroupConfig { stale_if_error: 60 * SECOND, ..config() }).await;
-    cluster.get(0, "k").await.unwrap();
+    let (cluster, _) = load_once(&with_stale_if_error()).await;
     advance(11 * SECOND).await;
     cluster.origin.set_mode(FakeOriginMode::Failing);
     let get = get_at_gate(&cluster, 0, "k").await;
@@ -89,9 +91,8 @@ async fn deleted_value_is_never_served_stale() {
 
 #[tokio::test(start_paused = true)]
 async fn soft_timeout_serves_the_old_value_while_the_load_continues() {
-    let config = GroupConfig { stale_if_error: 60 * SECOND, soft_timeout: Duration::from_millis(100), ..config() };
-    let cluster = single_node(&config).await;
-    cluster.get(0, "k").await.unwrap();
+    let config = GroupConfig { soft_timeout: Duration::from_millis(100), ..with_stale_if_error() };
+    let (cluster, _) = load_once(&config).await;
     cluster.origin.change("k");
     cluster.origin.close_gate();
     advance(11 * SECOND).await;
@@ -106,8 +107,7 @@ async fn soft_timeout_serves_the_old_value_while_the_load_continues() {
 
 #[tokio::test(start_paused = true)]
 async fn refresh_ahead_reloads_a_used_value_before_it_expires() {
-    let cluster = single_node(&GroupConfig { refresh_ahead: 0.8, ..config() }).await;
-    cluster.get(0, "k").await.unwrap();
+    let (cluster, _) = load_once(&GroupConfig { refresh_ahead: 0.8, ..config() }).await;
     advance(Duration::from_millis(7_900)).await;
     cluster.get(0, "k").await.unwrap();
     run_ready_tasks().await;
@@ -122,7 +122,7 @@ async fn refresh_ahead_reloads_a_used_value_before_it_expires() {
 
 #[tokio::test(start_paused = true)]
 async fn jitter_only_shortens_the_ttl() {
-    let cluster = single_node(&GroupConfig { ttl_jitter: 0.5, ..config() }).await;
+    let cluster = Cluster::of(1).loading().config(&GroupConfig { ttl_jitter: 0.5, ..config() }).start().await;
     let mut shortest = Duration::MAX;
     for n in 0..100 {
         let left = cluster.get(0, &format!("k{n}")).await.unwrap().ttl_left.unwrap();
@@ -135,7 +135,7 @@ async fn jitter_only_shortens_the_ttl() {
 #[tokio::test(start_paused = true)]
 async fn jitter_applies_to_group_and_origin_ttls_but_not_to_client_ttls() {
     let ten = Duration::from_secs(10);
-    let cluster = single_node(&config()).await;
+    let cluster = Cluster::of(1).start().await;
     let origin = RevalidatingLoader::new(Some(ten), Reuse::default(), false);
     let open = |name, config: GroupConfig, loader| cluster.nodes[0].open_group(name, config, loader).unwrap();
     let limited = open("limited", GroupConfig { ttl_jitter: 0.5, ttl: None, ..config() }, Some(origin));
@@ -156,7 +156,7 @@ async fn jitter_applies_to_group_and_origin_ttls_but_not_to_client_ttls() {
 /// The entry may be removed from the store while the origin is revalidating it.
 #[tokio::test(start_paused = true)]
 async fn revalidation_returns_the_value_even_if_it_was_dropped_meanwhile() {
-    let cluster = single_node(&GroupConfig { stale_if_error: 60 * SECOND, ..config() }).await;
+    let cluster = Cluster::of(1).loading().config(&with_stale_if_error()).start().await;
     cluster.origin.set_mode(FakeOriginMode::Validating);
     let first = cluster.get(0, "k").await.unwrap();
     advance(11 * SECOND).await;
@@ -170,9 +170,8 @@ async fn revalidation_returns_the_value_even_if_it_was_dropped_meanwhile() {
 
 #[tokio::test(start_paused = true)]
 async fn value_removed_at_the_origin_is_not_served_stale() {
-    let config = GroupConfig { stale_if_error: 60 * SECOND, negative_ttl: Duration::ZERO, ..config() };
-    let cluster = single_node(&config).await;
-    cluster.get(0, "k").await.unwrap();
+    let config = GroupConfig { negative_ttl: Duration::ZERO, ..with_stale_if_error() };
+    let (cluster, _) = load_once(&config).await;
     advance(11 * SECOND).await;
     cluster.origin.set_mode(FakeOriginMode::Empty);
     assert_eq!(cluster.get(0, "k").await.unwrap().value, None);
