@@ -25,10 +25,11 @@ impl Cluster {
         self.crash(index);
     }
 
-    /// Stops a node as a signal would: its tasks pause, and requests to it wait.
+    /// Stops a node as a signal would: its tasks pause, it loses touch with its peers, and requests to it wait.
     pub fn pause(&self, index: usize) {
         self.hold(index);
         self.pause_tasks(index);
+        self.hosts[index].restart_claim_task();
     }
 
     /// Ends a [`pause`](Self::pause).
@@ -37,8 +38,8 @@ impl Cluster {
         self.resume_tasks(index);
     }
 
-    /// Pauses the tasks with which a node follows its list, keeps its quorum, claims slots and sends replicas. It still
-    /// answers its callers and its peers.
+    /// Pauses the tasks with which a node follows its list, claims slots and sends replicas. It still answers its
+    /// callers and its peers, and keeps a quorum that it has begun to ask for.
     pub fn pause_tasks(&self, index: usize) {
         self.hosts[index].pause_tasks();
     }

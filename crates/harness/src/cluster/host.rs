@@ -3,13 +3,13 @@
 use std::{
     future::{poll_fn, ready},
     sync::{
-        Arc,
+        Arc, Weak,
         atomic::{AtomicBool, Ordering::Relaxed},
     },
     task::{Poll, Waker},
 };
 
-use futures_util::future::BoxFuture;
+use futures_util::{FutureExt, future::BoxFuture};
 use larder::internal::SimulatedHost;
 use larder_core::{Error, Member, NodeIdentity, PeerClient, PeerService, Transport};
 use larder_peer::grpc::{GrpcTransport, PeerEndpoint, simulation::SimulatedDialer};
@@ -26,8 +26,15 @@ pub(super) struct TestHost {
     filter: Mutex<Option<Arc<MessageFilter>>>,
     /// While the tasks are paused, the ones that wait to go on.
     paused_tasks: Arc<Mutex<Option<Vec<Waker>>>>,
+    /// The task that claims slots, which the builder wraps last.
+    claim_task: Mutex<Weak<Mutex<WrappedTask>>>,
     is_killed: Arc<AtomicBool>,
     process: Mutex<Option<RunningProcess>>,
+}
+
+struct WrappedTask {
+    future: BoxFuture<'static, ()>,
+    waker: Waker,
 }
 
 /// Dropping this ends the node's tasks and closes its port.
@@ -46,6 +53,7 @@ impl TestHost {
             membership,
             filter: Mutex::default(),
             paused_tasks: Arc::new(Mutex::new(Some(Vec::new()))),
+            claim_task: Mutex::default(),
             is_killed: Arc::default(),
             process: Mutex::default(),
         })
@@ -88,6 +96,14 @@ impl TestHost {
         waiting.into_iter().flatten().for_each(Waker::wake);
     }
 
+    /// Ends the tasks that the claim task has spawned, which a pause does not reach. Its next poll spawns them again.
+    pub(super) fn restart_claim_task(&self) {
+        let Some((node, task)) = self.node().zip(self.claim_task.lock().upgrade()) else { return };
+        let mut task = task.lock();
+        task.future = node.core().clone().claim_slots().boxed();
+        task.waker.wake_by_ref();
+    }
+
     pub(super) fn kill(&self) {
         self.is_killed.store(true, Relaxed);
         self.membership.detach();
@@ -108,14 +124,18 @@ impl SimulatedHost for TestHost {
         })
     }
 
-    fn wrap_task(&self, mut task: BoxFuture<'static, ()>) -> BoxFuture<'static, ()> {
+    fn wrap_task(&self, future: BoxFuture<'static, ()>) -> BoxFuture<'static, ()> {
+        let task = Arc::new(Mutex::new(WrappedTask { future, waker: Waker::noop().clone() }));
+        *self.claim_task.lock() = Arc::downgrade(&task);
         let paused_tasks = self.paused_tasks.clone();
         Box::pin(poll_fn(move |cx| {
             if let Some(waiting) = &mut *paused_tasks.lock() {
                 waiting.push(cx.waker().clone());
                 return Poll::Pending;
             }
-            task.as_mut().poll(cx)
+            let mut task = task.lock();
+            task.waker.clone_from(cx.waker());
+            task.future.as_mut().poll(cx)
         }))
     }
 
