@@ -172,19 +172,21 @@ async fn first_write_after_startup_waits_for_one_lease() {
 }
 
 /// The owner restarts and its slot then moves. Its old leases must be waited out whether or not it served the slot
-/// after the restart (C4).
+/// after the restart (C4). A quorum's wait (Q2) is longer, so only a cluster without one depends on that.
 #[tokio::test(start_paused = true)]
 async fn new_owner_waits_out_leases_from_before_the_previous_owners_restart() {
-    for has_served in [true, false] {
-        let (mut cluster, key) = start_with_copies(&[]).await;
+    for (min_members, has_served) in [(1, true), (1, false), (2, true), (2, false)] {
+        let mut cluster = Cluster::of(3).min_members(min_members).discovery(Discovery::Static).start().await;
+        let key = cluster.key_owned_by(0);
         let requester = cluster.third_node(&key);
+        cluster.put(0, &key, "old").await.unwrap();
         make_hot(&cluster, &key, &[requester]).await;
         let drained = cluster.members_with(&[(0, MemberState::Draining)]);
         cluster.restart(0, &if has_served { listed(&[0, 1, 2]) } else { drained.clone() });
         sleep(LEASE / 10).await;
         cluster.change_all_views(&drained);
         cluster.put(requester, &key, "new").await.unwrap();
-        assert_eq!(text(&cluster.get(requester, &key).await.unwrap()), "new", "{has_served}");
+        assert_eq!(text(&cluster.get(requester, &key).await.unwrap()), "new", "{min_members}, {has_served}");
     }
 }
 
