@@ -1,11 +1,9 @@
 //! Cached values move only between nodes whose origins load the same values (H2).
 
 use futures_util::future::BoxFuture;
-use larder_core::{Key, LoadError, LoadRequest, Loaded, MemberState, testing::fake_store::FakeStore};
-use tokio::time::sleep;
+use larder_core::{Key, LoadError, LoadRequest, Loaded, testing::fake_store::FakeStore};
 
-use super::handoff::start_with_joiner;
-use crate::*;
+use super::*;
 
 /// Gives each key the name of its node.
 struct DefinedOrigin {
@@ -53,21 +51,19 @@ impl Loader for DefinedOrigin {
 
 /// Moves keys from `n0` to `n1`, and checks which node has loaded the values that are then served.
 async fn assert_loaded_by(expected: &str, old: OriginTraits, new: OriginTraits) {
-    let cluster = Cluster::with_groups(&FakeNetwork::with_claims(), 2, FakeOrigin::new(1), |node| {
+    let nodes = Cluster::of(2).joining(1).groups(move |node| {
         let traits = if &**node.name() == "n0" { old } else { new };
         let origin = DefinedOrigin { node: node.name().clone(), traits };
         node.open_group_through("g", GroupConfig::default(), Arc::new(origin), Arc::new(FakeStore::new(1)))
     });
-    let keys = Vec::from_iter((0..40).map(|number| format!("k{number}")).filter(|key| cluster.owner(key) == 1));
-    let cluster = start_with_joiner(cluster).await;
-    for key in &keys {
-        cluster.assert_read(0..1, key, "n0").await;
-    }
+    let keys = keys_of(&placement_among(2), 1, 12);
+    let cluster = nodes.start().await;
+    assert_all(&cluster, 0..1, &keys, "n0").await;
     cluster.set_states(&[(1, MemberState::Serving)]);
     // The first get fetches its own key, and the others arrive in a page.
     for key in &keys {
         assert_eq!(text(&cluster.get(1, key).await.unwrap()), expected, "{key} of {old:?}");
-        sleep(Duration::from_secs(1)).await;
+        sleep(SECOND).await;
     }
 }
 

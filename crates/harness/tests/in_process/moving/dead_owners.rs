@@ -1,44 +1,28 @@
 //! Tests of the failover from an owner whose process has died (L3, W7, W8).
 
-use larder_core::{
-    ErrorKind, Key,
-    claim::{ControlCall, ControlMessage},
-    internal::{DepartureCause, FAILOVER_WAIT_DEFAULT},
-};
-use parking_lot::Mutex;
-use tokio::time::{Instant, sleep};
+use larder_core::{Key, claim::ControlMessage, internal::DepartureCause};
 
-use crate::*;
+use super::*;
 
 const LEASE: Duration = Duration::from_secs(1);
 
 /// How long gossip takes to remove a process that is gone.
 const VERDICT_TIME: Duration = Duration::from_millis(300);
 
-/// Starts four nodes whose requests wait for a failover. Also returns a key that node 0 owns and node 1 would inherit.
-async fn start(has_origin: bool) -> (Cluster, String) {
-    let origin = FakeOrigin::new(1);
-    let loader = has_origin.then(|| Arc::new(origin.clone()) as Arc<dyn Loader>);
-    let config = GroupConfig { hot_lease: LEASE, ..GroupConfig::default() };
-    let mut cluster = Cluster::on_network(&FakeNetwork::with_claims(), 4, &config, origin, loader.as_ref());
-    cluster.nodes.iter().for_each(|node| node.set_failover_wait(FAILOVER_WAIT_DEFAULT));
-    cluster.settle().await;
+/// Starts the nodes, and returns a key that node 0 owns and node 1 would inherit.
+async fn start(nodes: ClusterBuilder) -> (Cluster, String) {
+    let cluster = nodes.config(&GroupConfig { hot_lease: LEASE, ..GroupConfig::default() }).start().await;
     sleep(LEASE).await;
-    let key = (0..).map(|number| format!("k{number}")).find(|key| cluster.roles(key)[..2] == [0, 1]).unwrap();
+    let key = cluster.key_on(0, 1);
     (cluster, key)
 }
 
 /// Like [`start`], with the value "old", of which nodes 2 and 3 hold hot copies.
-async fn with_hot_copies() -> (Cluster, String) {
-    let (cluster, key) = start(false).await;
+async fn with_hot_copies(nodes: ClusterBuilder) -> (Cluster, String) {
+    let (cluster, key) = start(nodes).await;
     cluster.put(0, &key, "old").await.unwrap();
     make_hot(&cluster, &key, &[2, 3]).await;
     (cluster, key)
-}
-
-fn kill_owner(cluster: &Cluster) {
-    cluster.pause_tasks(0);
-    cluster.network.kill("n0");
 }
 
 /// Returns how long a put through node 1 takes.
@@ -48,34 +32,12 @@ async fn put_time(cluster: &Cluster, key: &str) -> Duration {
     start.elapsed()
 }
 
-/// A membership that only records its suspects.
-struct SuspectList(watch::Sender<Members>, Mutex<Vec<Arc<str>>>);
-
-impl SuspectList {
-    async fn install(node: &Node) -> Arc<Self> {
-        let this = Arc::new(Self(watch::Sender::new(node.view().members().clone()), Mutex::default()));
-        tokio::spawn(node.clone().follow(this.clone()));
-        sleep(Duration::from_millis(1)).await;
-        this
-    }
-}
-
-impl Membership for SuspectList {
-    fn members(&self) -> watch::Receiver<Members> {
-        self.0.subscribe()
-    }
-
-    fn suspect(&self, member: &Member) -> bool {
-        self.1.lock().push(member.name.clone());
-        true
-    }
-}
-
+/// With a quorum, the wait of Q2 applies instead.
 #[tokio::test(start_paused = true)]
 async fn dead_owners_hot_copies_are_dropped_instead_of_waited_for() {
-    let (cluster, key) = with_hot_copies().await;
-    kill_owner(&cluster);
-    cluster.set_views(&[1, 2, 3], &[1, 2, 3]);
+    let (cluster, key) = with_hot_copies(Cluster::of(4).without_quorum()).await;
+    cluster.crash(0);
+    cluster.unlist(0);
     assert!(put_time(&cluster, &key).await < LEASE / 10);
     cluster.assert_read(1..4, &key, "new").await;
     // A copy must expire later than the dropped ones.
@@ -86,10 +48,10 @@ async fn dead_owners_hot_copies_are_dropped_instead_of_waited_for() {
 #[tokio::test(start_paused = true)]
 async fn takeover_waits_for_the_leases_unless_every_holder_has_dropped_its_copies() {
     for case in ["silent owner", "other view", "no reply", "second departure"] {
-        let (cluster, key) = with_hot_copies().await;
+        let (cluster, key) = with_hot_copies(Cluster::of(4).without_quorum()).await;
         match case {
             "silent owner" => cluster.block(0),
-            _ => kill_owner(&cluster),
+            _ => cluster.crash(0),
         }
         if case == "no reply" {
             cluster.withhold(3, |call| matches!(call, ControlCall::DropHotCopies { .. }));
@@ -97,7 +59,7 @@ async fn takeover_waits_for_the_leases_unless_every_holder_has_dropped_its_copie
         match case {
             "other view" => cluster.set_views(&[1, 2], &[1, 2, 3]),
             "second departure" => cluster.set_views(&[1, 2], &[1, 2]),
-            _ => cluster.set_views(&[1, 2, 3], &[1, 2, 3]),
+            _ => cluster.unlist(0),
         }
         assert!(put_time(&cluster, &key).await >= LEASE, "{case}");
     }
@@ -106,8 +68,8 @@ async fn takeover_waits_for_the_leases_unless_every_holder_has_dropped_its_copie
 #[tokio::test(start_paused = true)]
 async fn dropping_the_hot_copies_covers_one_in_transit() {
     for drops in [false, true] {
-        let (cluster, key) = with_hot_copies().await;
-        cluster.network.hold_responses("n0");
+        let (cluster, key) = with_hot_copies(Cluster::of(4)).await;
+        cluster.filter(0).hold_responses();
         let get = cluster.spawn_get(1, &key);
         run_ready_tasks().await;
         if drops {
@@ -115,7 +77,7 @@ async fn dropping_the_hot_copies_covers_one_in_transit() {
             let message = ControlMessage::new("n2".into(), 3, call);
             cluster.nodes[1].service(Protocol::Grpc).control(message).await.unwrap();
         }
-        cluster.network.release_responses("n0");
+        cluster.filter(0).release_responses();
         get.await.unwrap().unwrap();
         assert_eq!(is_hot(&cluster.get(1, &key).await.unwrap()), !drops);
     }
@@ -123,9 +85,11 @@ async fn dropping_the_hot_copies_covers_one_in_transit() {
 
 #[tokio::test(start_paused = true)]
 async fn requests_wait_until_the_successor_has_removed_the_owner_too() {
-    let (cluster, key) = start(false).await;
-    cluster.block(0);
-    let (put, get) = (cluster.spawn_put(2, &key, "new"), cluster.spawn_get(3, &key));
+    let (cluster, key) = start(Cluster::of(4)).await;
+    cluster.power_off(0);
+    run_ready_tasks().await;
+    let put = cluster.spawn_put(2, &key, "new");
+    let get = cluster.spawn_get(3, &key);
     sleep(Duration::from_secs(2)).await;
     cluster.set_views(&[2, 3], &[1, 2, 3]);
     sleep(Duration::from_millis(1_500)).await;
@@ -137,8 +101,9 @@ async fn requests_wait_until_the_successor_has_removed_the_owner_too() {
 
 #[tokio::test(start_paused = true)]
 async fn wait_for_a_dead_static_member_counts_from_its_failure() {
-    let (cluster, key) = start(false).await;
-    kill_owner(&cluster);
+    let (cluster, key) = start(Cluster::of(4).discovery(Discovery::Static)).await;
+    cluster.crash(0);
+    run_ready_tasks().await;
     cluster.nodes[3].set_failover_wait(Duration::ZERO);
     let failure_time = async |index| {
         let start = Instant::now();
@@ -153,17 +118,17 @@ async fn wait_for_a_dead_static_member_counts_from_its_failure() {
 
 #[tokio::test(start_paused = true)]
 async fn write_that_may_have_been_sent_does_not_wait_for_the_failover() {
-    let (cluster, key) = start(false).await;
+    let (cluster, key) = start(Cluster::of(4)).await;
     cluster.hold(0);
     let put = cluster.spawn_put(2, &key, "new");
     sleep(Duration::from_secs(2)).await;
-    cluster.set_views(&[1, 2, 3], &[1, 2, 3]);
+    cluster.unlist(0);
     assert_eq!(put.await.unwrap().unwrap_err().kind(), ErrorKind::Indeterminate);
 }
 
 #[tokio::test(start_paused = true)]
 async fn write_is_tried_again_if_the_view_has_changed_during_its_last_attempt() {
-    let (cluster, key) = start(false).await;
+    let (cluster, key) = start(Cluster::of(4)).await;
     let moved = cluster.members_with(&[(0, MemberState::Draining), (1, MemberState::Draining)]);
     cluster.change_views(&[0, 1], &moved);
     let put = cluster.spawn_put(2, &key, "new");
@@ -177,48 +142,48 @@ async fn write_is_tried_again_if_the_view_has_changed_during_its_last_attempt() 
 
 #[tokio::test(start_paused = true)]
 async fn get_does_not_wait_for_an_owner_that_still_answers_probes() {
-    let (cluster, key) = start(false).await;
+    let (cluster, key) = start(Cluster::of(4)).await;
     cluster.withhold(0, |_| false);
-    let (start, get) = (Instant::now(), cluster.spawn_get(2, &key));
-    run_ready_tasks().await;
-    cluster.break_connections(0);
+    let start = Instant::now();
+    let get = cluster.spawn_get(2, &key);
+    // The link sends a get again if its connection breaks.
+    for _ in 0..2 {
+        sleep(VERDICT_TIME / 3).await;
+        cluster.break_connections(0);
+    }
     assert_eq!(get.await.unwrap().unwrap_err().kind(), ErrorKind::OwnerUnreachable);
     assert!(start.elapsed() < VERDICT_TIME, "{:?}", start.elapsed());
 }
 
 #[tokio::test(start_paused = true)]
 async fn idle_node_suspects_only_the_member_that_refuses_connections() {
-    let (cluster, _) = start(false).await;
-    let membership = SuspectList::install(&cluster.nodes[1]).await;
+    let (cluster, _) = start(Cluster::of(4)).await;
     cluster.block(2);
     cluster.hold(3);
     assert!(!cluster.nodes[1].probe_peers(Instant::now() + TIMEOUT).await);
-    kill_owner(&cluster);
+    cluster.crash(0);
     sleep(TIMEOUT).await;
-    assert_eq!(*membership.1.lock(), [Arc::from("n0")]);
+    assert_eq!(cluster.membership(1).suspects(), [Arc::from("n0")]);
 }
 
 #[tokio::test(start_paused = true)]
 async fn get_waits_for_the_verdict_on_a_suspected_owner_if_it_has_the_time() {
-    let (cluster, key) = start(true).await;
-    let membership = SuspectList::install(&cluster.nodes[2]).await;
-    kill_owner(&cluster);
+    let (cluster, key) = start(Cluster::of(4).loading()).await;
+    cluster.crash(0);
     run_ready_tasks().await;
-    let hurried = (0..).map(|number| format!("h{number}")).find(|key| cluster.owner(key) == 0).unwrap();
+    let hurried = cluster.key_on(0, 3);
     cluster.groups[2].get(&hurried, VERDICT_TIME).await.unwrap();
     let get = cluster.spawn_get(2, &key);
     sleep(VERDICT_TIME).await;
     assert!(!get.is_finished(), "the stand-in's load would have to be repeated");
-    cluster.set_views(&[1, 3], &[1, 2, 3]);
-    membership.0.send_replace(cluster.nodes[1].view().members().clone());
+    cluster.unlist(0);
     get.await.unwrap().unwrap();
 }
 
 #[tokio::test(start_paused = true)]
 async fn hurried_get_ends_the_wait_for_the_verdict_on_its_key() {
-    let (cluster, key) = start(true).await;
-    SuspectList::install(&cluster.nodes[2]).await;
-    kill_owner(&cluster);
+    let (cluster, key) = start(Cluster::of(4).loading()).await;
+    cluster.crash(0);
     let mut patient = Vec::new();
     for _ in 0..2 {
         run_ready_tasks().await;
@@ -233,61 +198,55 @@ async fn hurried_get_ends_the_wait_for_the_verdict_on_its_key() {
 
 #[tokio::test(start_paused = true)]
 async fn increment_whose_caller_gave_up_is_not_applied_after_the_failover() {
-    let (cluster, key) = start(false).await;
+    let (cluster, key) = start(Cluster::of(4)).await;
     let key = Key::new(key).unwrap();
     let increment = || cluster.groups[2].increment(&key, 1, None, TIMEOUT);
-    cluster.block(0);
-    tokio::time::timeout(Duration::from_secs(1), increment()).await.unwrap_err();
-    cluster.set_views(&[1, 2, 3], &[1, 2, 3]);
-    sleep(2 * LEASE).await;
+    cluster.power_off(0);
+    run_ready_tasks().await;
+    timeout(Duration::from_secs(1), increment()).await.unwrap_err();
+    cluster.unlist(0);
+    cluster.wait_until_settled().await;
+    sleep(LEASE).await;
     assert_eq!(increment().await.unwrap(), 1);
 }
 
 #[tokio::test(start_paused = true)]
 async fn load_after_a_crash_does_not_hide_the_dead_owners_late_write() {
-    let table = FakeTable::new();
-    let mut cluster = Cluster::of(2).write_through().table(&table).start().await;
-    let member = |(name, incarnation): (String, u32)| Member { incarnation, ..Member::new(name.clone(), name) };
-    let all: Vec<_> = names(2).into_iter().zip(1..).map(member).collect();
-    cluster.change_all_views(&Members::new(all.clone()).unwrap());
-    cluster.settle().await;
-    let key = (0..).map(|number| format!("k{number}")).find(|key| cluster.owner(key) == 0).unwrap();
-    cluster.put(1, &key, "old").await.unwrap();
-    kill_owner(&cluster);
-    assert!(!cluster.nodes[1].probe_peers(Instant::now() + TIMEOUT).await);
-    cluster.change_views(&[1], &Members::new([all[1].clone()]).unwrap());
-    sleep(LEASE).await;
-    cluster.assert_read(1..2, &key, "old").await;
-    table.set(&key, "late");
-    sleep(Duration::from_secs(4)).await;
-    cluster.assert_read(1..2, &key, "late").await;
+    for nodes in with_and_without_quorum(3) {
+        let (cluster, key) = start(nodes.write_through()).await;
+        cluster.put(1, &key, "old").await.unwrap();
+        cluster.crash(0);
+        assert!(!cluster.nodes[1].probe_peers(Instant::now() + TIMEOUT).await);
+        cluster.unlist(0);
+        sleep(LEASE).await;
+        cluster.wait_until_settled().await;
+        cluster.assert_read(1..2, &key, "old").await;
+        cluster.table.set(&key, "late");
+        sleep(4 * SECOND).await;
+        cluster.assert_read(1..2, &key, "late").await;
+    }
 }
 
 #[tokio::test(start_paused = true)]
 async fn departure_is_recorded_with_its_cause() {
-    let (cluster, _) = start(false).await;
-    let member = |(name, incarnation): (String, u32)| Member { incarnation, ..Member::new(name.clone(), name) };
-    let mut all: Vec<_> = names(4).into_iter().zip(1..).map(member).collect();
-    all[3].state = MemberState::Draining;
+    let cluster = Cluster::of(4).state(3, MemberState::Draining).start().await;
     let node = &cluster.nodes[1];
-    node.change_view(Members::new(all.clone()).unwrap()).unwrap();
-    kill_owner(&cluster);
+    let all = node.view().members().clone();
+    cluster.crash(0);
     cluster.block(2);
-    cluster.network.kill("n3");
+    cluster.crash(3);
     assert!(!node.probe_peers(Instant::now() + TIMEOUT).await);
-    node.change_view(Members::new([all[1].clone()]).unwrap()).unwrap();
+    cluster.set_views(&[1], &[1]);
     let causes: Vec<_> = all.iter().map(|member| node.departure_cause(member)).collect();
     assert_eq!(causes, [Some(DepartureCause::Gone), None, Some(DepartureCause::Silent), Some(DepartureCause::Orderly)]);
 }
 
 #[tokio::test(start_paused = true)]
 async fn nodes_that_start_together_search_for_few_claims_at_a_time() {
-    let network = FakeNetwork::with_claims().with_latency(Duration::from_millis(1));
-    let open = |node: &Node| node.open_group("g", GroupConfig::default(), None);
-    let mut cluster = Cluster::with_views(&network, &names(10), FakeOrigin::new(1), |_| members(&names(10)), open);
+    let cluster = Cluster::of(10).latency(Duration::from_millis(1)).start_paused();
     let slow = cluster.withhold(0, |call| matches!(call, ControlCall::Held));
     cluster.resume_all_tasks();
-    tokio::time::sleep(Duration::from_millis(300)).await;
+    sleep(Duration::from_millis(300)).await;
     assert!((9..=9 * 4).contains(&slow.withheld_count()), "{} searches", slow.withheld_count());
     slow.disable();
     cluster.wait_until_settled().await;

@@ -3,7 +3,7 @@
 
 use larder_core::internal::StoppingNode;
 
-use crate::*;
+use super::*;
 
 const KEYS: usize = 300;
 
@@ -12,13 +12,16 @@ const LATENCY: Duration = Duration::from_millis(5);
 /// How long a previous owner retains entries for the new owner, plus one second.
 const PAST_HANDOFF_WINDOW: Duration = Duration::from_secs(31);
 
-fn keys() -> Vec<String> {
-    (0..KEYS).map(|n| format!("k{n}")).collect()
+/// Puts every key through node 0, with the value that the origin would have.
+async fn fill(cluster: &Cluster) {
+    for key in numbered_keys(KEYS) {
+        cluster.put(0, &key, &format!("{key}=0")).await.unwrap();
+    }
 }
 
 /// Gets every key through each of the given nodes and checks its value.
 async fn get_all(cluster: &Cluster, indexes: &[usize]) {
-    for key in keys() {
+    for key in numbered_keys(KEYS) {
         for index in indexes {
             assert_eq!(text(&cluster.get(*index, &key).await.unwrap()), format!("{key}=0"));
         }
@@ -29,7 +32,10 @@ async fn get_all(cluster: &Cluster, indexes: &[usize]) {
 #[tokio::test(start_paused = true)]
 async fn end_of_the_handoff_window_spares_what_the_previous_owner_loaded_as_a_stand_in() {
     let config = GroupConfig { hot_lease: Duration::from_secs(60), ..GroupConfig::default() };
-    let cluster = Cluster::of(3).joining(2).loading().config(&config).start().await;
+    // No member of a static list is excluded (Q4).
+    let cluster = Cluster::of(3).joining(2).discovery(Discovery::Static).loading().config(&config).start_paused();
+    cluster.resume_all_tasks();
+    sleep(config.hot_lease + TIMEOUT).await;
     cluster.settle_with_states(&[]).await;
     cluster.block(2);
     get_all(&cluster, &[0, 1]).await;
@@ -50,7 +56,7 @@ async fn joiner_takes_over_entries_without_origin_loads() {
     cluster.set_states(&[]);
     get_all(&cluster, &[0, 1, 2, 3]).await;
     assert_eq!(cluster.origin.requests(), KEYS, "nothing is loaded again");
-    let moved = keys().iter().filter(|key| cluster.owner(key) == 3).count();
+    let moved = keys_of(&cluster, 3, KEYS).len();
     assert!(moved > KEYS / 8);
     assert_eq!(cluster.groups[3].store_stats().main.items, moved as u64);
 }
@@ -63,17 +69,13 @@ async fn entries_are_freed_once_they_are_fetched_or_the_handoff_window_ends() {
         let cluster = Cluster::of(4).joining(3);
         let cluster = if has_origin { cluster.loading() } else { cluster }.start().await;
         let items_at = |index: usize| cluster.groups[index].store_stats().main.items as usize;
-        let surplus =
-            || (0..3).map(items_at).sum::<usize>() - keys().iter().filter(|key| cluster.owner(key) < 3).count();
+        let surplus = || (0..3).map(items_at).sum::<usize>() - (KEYS - keys_of(&cluster, 3, KEYS).len());
         // The last node joins, leaves and joins again.
         for len_max in [usize::MAX, 100] {
             cluster.nodes[..3].iter().for_each(|node| node.limit_handoffs(len_max));
-            for key in keys() {
-                if has_origin {
-                    cluster.get(0, &key).await.unwrap();
-                } else {
-                    cluster.put(0, &key, &format!("{key}=0")).await.unwrap();
-                }
+            match has_origin {
+                true => get_all(&cluster, &[0]).await,
+                false => fill(&cluster).await,
             }
             cluster.settle_with_states(&[]).await;
             sleep(Duration::from_millis(1)).await;
@@ -94,7 +96,7 @@ async fn moved_slots_start_empty_if_handoff_is_disabled() {
     get_all(&cluster, &[0, 1, 2]).await;
     cluster.settle_with_states(&[]).await;
     get_all(&cluster, &[0, 1, 2, 3]).await;
-    let moved = keys().iter().filter(|key| cluster.owner(key) == 3).count();
+    let moved = keys_of(&cluster, 3, KEYS).len();
     assert_eq!(cluster.origin.requests(), KEYS + moved, "only the moved keys are reloaded");
 }
 
@@ -114,48 +116,50 @@ async fn join_seen_first_by_the_peers_causes_no_origin_loads() {
 
 #[tokio::test(start_paused = true)]
 async fn draining_node_hands_off_all_its_entries() {
-    let cluster = Cluster::of(4).joining(3).loading().start().await;
+    let cluster = Cluster::of(3).loading().start().await;
     get_all(&cluster, &[0]).await;
-    let without = [(0, MemberState::Draining), (3, MemberState::Joining)];
-    cluster.change_views(&[1, 2, 3], &cluster.members_with(&without));
+    let draining = cluster.members_with(&[(0, MemberState::Draining)]);
+    cluster.change_views(&[1, 2], &draining);
     get_all(&cluster, &[0, 1, 2]).await;
     timeout(TIMEOUT, cluster.nodes[0].handed_over()).await.unwrap();
-    cluster.change_views(&[0], &cluster.members_with(&without));
-    cluster.block(0);
-    cluster.set_views(&[1, 2], &[1, 2]);
+    cluster.change_views(&[0], &draining);
+    cluster.crash(0);
+    cluster.unlist(0);
     get_all(&cluster, &[1, 2]).await;
     assert_eq!(cluster.origin.requests(), KEYS);
 }
 
 #[tokio::test(start_paused = true)]
 async fn killed_nodes_keys_are_reloaded_once_and_writable_after_a_lease() {
-    let cluster = Cluster::of(4).joining(3).loading().start().await;
-    get_all(&cluster, &[1]).await;
-    let lost = keys().iter().filter(|key| cluster.owner(key) == 0).count();
-    let key = keys().into_iter().find(|key| cluster.owner(key) == 0).unwrap();
-    cluster.block(0);
-    let start = Instant::now();
-    cluster.set_views(&[1, 2], &[1, 2]);
-    get_all(&cluster, &[1, 2]).await;
-    cluster.groups[1].delete(&key, Condition::Always, TIMEOUT).await.unwrap();
-    let waited = start.elapsed();
     let lease = GroupConfig::default().hot_lease;
-    assert!(waited >= lease, "the dead owner's leases must expire first: {waited:?}");
-    assert!(waited < 2 * lease, "{waited:?}");
-    get_all(&cluster, &[1, 2]).await;
-    assert_eq!(cluster.origin.requests(), KEYS + lost + 1, "and once after the delete");
+    // With a quorum, the owner has to lapse first, and what was loaded until then is dropped (Q2).
+    let cases =
+        [(Cluster::of(3).without_quorum(), lease..2 * lease, 1), (Cluster::of(3), 5 * SECOND / 2..4 * SECOND, 2)];
+    for (nodes, wait, reloads) in cases {
+        let cluster = nodes.loading().start().await;
+        get_all(&cluster, &[1]).await;
+        let lost = keys_of(&cluster, 0, KEYS);
+        cluster.power_off(0);
+        let start = Instant::now();
+        cluster.unlist(0);
+        get_all(&cluster, &[1, 2]).await;
+        cluster.delete(1, &lost[0]).await.unwrap();
+        assert!(wait.contains(&start.elapsed()), "the dead owner's leases must expire first: {:?}", start.elapsed());
+        cluster.wait_until_settled().await;
+        get_all(&cluster, &[1, 2]).await;
+        let loads = KEYS + reloads * (lost.len() - 1) + 2;
+        assert_eq!(cluster.origin.requests(), loads, "the deleted key is loaded twice in any case");
+    }
 }
 
 #[tokio::test(start_paused = true)]
 async fn values_without_an_origin_move_as_well() {
     let cluster = Cluster::of(4).joining(3).start().await;
-    for key in keys() {
-        cluster.put(0, &key, &format!("{key}=0")).await.unwrap();
-    }
+    fill(&cluster).await;
     cluster.set_states(&[]);
     get_all(&cluster, &[0, 1, 2, 3]).await;
     // Conditional writes see the entries that were handed off.
-    let moved = keys().into_iter().find(|key| cluster.owner(key) == 3).unwrap();
+    let moved = cluster.key_owned_by(3);
     let put = cluster.groups[3].put(&moved, Value::from("new"), None, Condition::IfAbsent, TIMEOUT).await;
     assert_eq!(put.unwrap_err().kind(), ErrorKind::VersionMismatch);
 }
@@ -164,21 +168,16 @@ async fn values_without_an_origin_move_as_well() {
 #[tokio::test(start_paused = true)]
 async fn handoff_does_not_undo_a_delete_at_the_new_owner() {
     let cluster = Cluster::of(4).joining(3).start().await;
-    let group = &cluster.groups[0];
-    for key in keys() {
-        group.put(&key, Value::from("old"), None, Condition::Always, TIMEOUT).await.unwrap();
-    }
+    fill(&cluster).await;
     cluster.set_states(&[]);
-    let mut moved = 0;
-    for key in keys() {
-        group.delete(&key, Condition::Always, TIMEOUT).await.unwrap();
-        moved += usize::from(cluster.owner(&key) == 3);
-        assert!(group.get(&key, TIMEOUT).await.unwrap().value.is_none(), "{key}");
+    for key in numbered_keys(KEYS) {
+        cluster.delete(0, &key).await.unwrap();
+        assert_eq!(cluster.read(0, &key).await, None, "{key}");
     }
-    assert!(moved > 0);
-    sleep(Duration::from_secs(1)).await;
-    for key in keys() {
-        assert!(group.get(&key, TIMEOUT).await.unwrap().value.is_none(), "{key}");
+    assert!(!keys_of(&cluster, 3, KEYS).is_empty());
+    sleep(SECOND).await;
+    for key in numbered_keys(KEYS) {
+        assert_eq!(cluster.read(0, &key).await, None, "{key}");
     }
 }
 
@@ -186,8 +185,7 @@ async fn handoff_does_not_undo_a_delete_at_the_new_owner() {
 #[tokio::test(start_paused = true)]
 async fn load_interrupted_by_a_claim_is_returned_but_not_cached() {
     let cluster = Cluster::of(3).joining(2).loading().start().await;
-    let target = placement_among(3);
-    let key = keys().into_iter().find(|key| target.owner(key) == 2).unwrap();
+    let key = placement_among(3).key_owned_by(2);
     let owner = cluster.owner(&key);
     cluster.origin.close_gate();
     let get = cluster.spawn_get(owner, &key);
@@ -199,31 +197,18 @@ async fn load_interrupted_by_a_claim_is_returned_but_not_cached() {
     assert_eq!(cluster.groups[owner].store_stats().items(), 0);
 }
 
-/// Makes node 2 claim and overwrite a key that node 0 still owns in its own view. Returns the key.
-pub(crate) async fn steal_key(cluster: &Cluster) -> String {
-    let key = keys().into_iter().find(|key| cluster.owner(key) == 0 && cluster.stand_in(key) == 2).unwrap();
-    cluster.put(0, &key, "old").await.unwrap();
-    cluster.set_views(&[2], &[1, 2]);
-    sleep(Duration::from_secs(1)).await;
-    cluster.put(2, &key, "new").await.unwrap();
-    key
-}
-
 /// Every view names an owner that has released the slot. Gets retry until it has claimed the slot back (C5, W2).
 #[tokio::test(start_paused = true)]
 async fn get_waits_until_the_owner_reclaims_its_slot() {
     let config = GroupConfig { hot_lease: Duration::from_millis(10), ..GroupConfig::default() };
-    let cluster = Cluster::of(4).joining(3).config(&config).start().await;
+    let cluster = Cluster::of(3).config(&config).start().await;
     // Vary the time since the owner's last rejected claim.
     for step in 0..8 {
         let key = steal_key(&cluster).await;
         sleep(step * Duration::from_millis(110)).await;
-        cluster.change_views(&[2], &cluster.members_with(&[(3, MemberState::Joining)]));
+        cluster.set_views(&[2], &[0, 1, 2]);
         sleep(2 * config.hot_lease).await;
-        for index in 0..3 {
-            let answer = cluster.get(index, &key).await;
-            assert_eq!(text(&answer.unwrap()), "new", "at {index} in step {step}");
-        }
+        cluster.assert_read(0..3, &key, "new").await;
     }
 }
 
@@ -231,24 +216,25 @@ async fn get_waits_until_the_owner_reclaims_its_slot() {
 /// (C5).
 #[tokio::test(start_paused = true)]
 async fn slot_reclaimed_from_a_dead_node_does_not_serve_old_entries() {
-    let cluster = Cluster::of(4).joining(3).write_through().start().await;
-    let key = steal_key(&cluster).await;
-    cluster.block(2);
-    cluster.set_views(&[0, 1], &[0, 1]);
-    cluster.assert_read(0..2, &key, "new").await;
+    for nodes in with_and_without_quorum(3) {
+        let cluster = nodes.write_through().start().await;
+        let key = steal_key(&cluster).await;
+        cluster.power_off(2);
+        cluster.set_views(&[0, 1], &[0, 1]);
+        cluster.assert_read(0..2, &key, "new").await;
+    }
 }
 
 /// The draining node's view shows neither its own announcement nor the joiner to which its slots have moved on (C5).
 #[tokio::test(start_paused = true)]
 async fn draining_node_with_an_old_view_does_not_serve_a_slot_that_it_has_released() {
-    let cluster = Cluster::of(4).joining(3).start().await;
+    let cluster = Cluster::of(4).joining(3).discovery(Discovery::Static).start().await;
     cluster.set_views(&[0], &[0, 1, 2]);
-    let mut own_keys = keys();
-    own_keys.retain(|key| cluster.owner(key) == 0);
+    let own_keys = keys_of(&cluster, 0, KEYS);
     StoppingNode::new(&cluster.nodes[0]).prepare_to_announce();
     for joiner in [MemberState::Joining, MemberState::Serving] {
         cluster.change_views(&[1, 2, 3], &cluster.members_with(&[(0, MemberState::Draining), (3, joiner)]));
-        sleep(Duration::from_secs(1)).await;
+        sleep(SECOND).await;
     }
     cluster.block(3);
     sleep(Duration::from_secs(10)).await;
@@ -261,9 +247,8 @@ async fn draining_node_with_an_old_view_does_not_serve_a_slot_that_it_has_releas
 /// Reconciliation is retried until the peer reports which slots it served (W5).
 #[tokio::test(start_paused = true)]
 async fn writes_during_a_partition_are_recovered_from_a_slow_peer() {
-    let cluster = Cluster::of(3).joining(2).start().await;
-    cluster.settle_with_states(&[]).await;
-    let key = keys().into_iter().find(|key| cluster.owner(key) == 1).unwrap();
+    let cluster = Cluster::of(3).without_quorum().start().await;
+    let key = cluster.key_owned_by(1);
     cluster.hold(0);
     cluster.set_views(&[0], &[0]);
     cluster.set_views(&[1, 2], &[1, 2]);
@@ -271,9 +256,10 @@ async fn writes_during_a_partition_are_recovered_from_a_slow_peer() {
     cluster.put(0, &key, "new").await.unwrap();
 
     cluster.set_states(&[]);
-    sleep(Duration::from_secs(1)).await;
+    sleep(SECOND).await;
     cluster.release(0);
-    sleep(Duration::from_millis(500)).await;
+    // The link has given up meanwhile, and has to connect again.
+    sleep(SECOND).await;
     cluster.assert_read(0..3, &key, "new").await;
 }
 
@@ -281,16 +267,14 @@ async fn writes_during_a_partition_are_recovered_from_a_slow_peer() {
 #[tokio::test(start_paused = true)]
 async fn writes_on_two_nodes_that_started_together_are_merged() {
     let first_view = |index: usize| with_state(&listed(&[0, 1]), 1 - index, MemberState::Joining);
-    let cluster = Cluster::of(2).first_views(first_view).start().await;
-    let keys: Vec<String> = keys().into_iter().take(20).collect();
-    for (number, key) in keys.iter().enumerate() {
-        let group = &cluster.groups[number % 2];
-        group.put(key, Value::from(key.clone()), None, Condition::Always, TIMEOUT).await.unwrap();
+    let cluster = Cluster::of(2).without_quorum().first_views(first_view).start().await;
+    for (number, key) in numbered_keys(20).iter().enumerate() {
+        cluster.put(number % 2, key, key).await.unwrap();
     }
     cluster.set_states(&[]);
     sleep(Duration::from_millis(500)).await;
-    for (index, key) in (0..2).flat_map(|index| keys.iter().map(move |key| (index, key))) {
-        assert_eq!(text(&cluster.get(index, key).await.unwrap()), key, "at {index}");
+    for key in &numbered_keys(20) {
+        cluster.assert_read(0..2, key, key).await;
     }
 }
 
@@ -299,7 +283,7 @@ async fn writes_on_two_nodes_that_started_together_are_merged() {
 async fn earlier_write_does_not_hide_newer_values_of_a_returning_slot() {
     let cluster = Cluster::of(4).joining(3).start().await;
     cluster.settle_with_states(&[]).await;
-    let key = keys().into_iter().find(|key| cluster.owner(key) == 3).unwrap();
+    let key = cluster.key_owned_by(3);
     // Write during the handoff window.
     cluster.put(0, &key, "old").await.unwrap();
     cluster.settle_with_states(&[(3, MemberState::Draining)]).await;
@@ -311,11 +295,11 @@ async fn earlier_write_does_not_hide_newer_values_of_a_returning_slot() {
 /// Without an origin, the draining node holds the only copy of each value.
 #[tokio::test(start_paused = true)]
 async fn drain_hands_off_large_values_even_if_peers_lack_another_group() {
-    let cluster = Cluster::of(4).joining(3).start().await;
+    let cluster = Cluster::of(3).start().await;
     // This group sorts first by name and exists only on this node.
     let extra_group = cluster.nodes[0].open_group("a", GroupConfig::default(), None).unwrap();
     let large = Value::from("v".repeat(3 << 20));
-    let keys: Vec<String> = (0..100).map(|number| format!("k{number}")).filter(|key| cluster.owner(key) == 0).collect();
+    let keys = keys_of(&cluster, 0, 100);
     for (number, key) in keys.iter().enumerate() {
         let value = if number % 8 == 0 { large.clone() } else { Value::from("v") };
         cluster.groups[0].put(key, value, None, Condition::Always, TIMEOUT).await.unwrap();
@@ -324,11 +308,10 @@ async fn drain_hands_off_large_values_even_if_peers_lack_another_group() {
         // Puts fail for keys whose owner does not have the group.
         let _put = extra_group.put(number.to_string(), Value::from("v"), None, Condition::Always, TIMEOUT).await;
     }
-    let remaining = cluster.members_with(&[(0, MemberState::Draining), (3, MemberState::Joining)]);
-    cluster.change_all_views(&remaining);
+    cluster.set_states(&[(0, MemberState::Draining)]);
     // The drain times out waiting for peers to open the extra group. Like the daemon, leave anyway.
     assert!(timeout(TIMEOUT, cluster.nodes[0].handed_over()).await.is_err());
-    cluster.block(0);
+    cluster.crash(0);
     cluster.unlist(0);
     for (number, key) in keys.iter().enumerate() {
         let len = if number % 8 == 0 { large.len() } else { 1 };
@@ -344,28 +327,23 @@ async fn drain_hands_off_large_values_even_if_peers_lack_another_group() {
 #[tokio::test(start_paused = true)]
 async fn entries_follow_a_slot_that_moves_again_during_handoff() {
     for (reads_immediately, value_len) in [(true, 20_000), (false, 20_000), (false, 70_000)] {
-let cluster = Cluster::of(3).joining(1).joining(2).latency(LATENCY).start().await;
-        let pages = cluster.filter(0);
-        pages.hold_pages();
+        let cluster = Cluster::of(3).joining(1).joining(2).latency(LATENCY).start().await;
+        cluster.filter(0).hold_pages();
         let value = |key: &str| Value::from(key.repeat(value_len / key.len()).into_bytes());
-        for key in keys() {
-            let put = cluster.groups[0].put(key.clone(), value(&key), None, Condition::Always, TIMEOUT);
-            put.await.unwrap();
+        for key in numbered_keys(KEYS) {
+            cluster.groups[0].put(&key, value(&key), None, Condition::Always, TIMEOUT).await.unwrap();
         }
         cluster.settle_with_states(&[(2, MemberState::Joining)]).await;
         cluster.settle_with_states(&[]).await;
         assert_eq!(cluster.groups[1].store_stats().main.items, 0, "the slots moved before any entry arrived");
         if !reads_immediately {
-            pages.release_pages().await;
+            cluster.filter(0).release_pages().await;
             // Wait until previous owners have dropped the entries they handed off.
             sleep(Duration::from_secs(60)).await;
         }
-        for key in keys() {
-            assert_eq!(
-                cluster.get(2, &key).await.unwrap().value,
-                Some(value(&key)),
-                "{key} {reads_immediately} {value_len}"
-            );
+        for key in numbered_keys(KEYS) {
+            let found = cluster.get(2, &key).await.unwrap().value;
+            assert!(found == Some(value(&key)), "{key} {reads_immediately} {value_len}");
         }
     }
 }
@@ -373,24 +351,16 @@ let cluster = Cluster::of(3).joining(1).joining(2).latency(LATENCY).start().awai
 /// Two nodes join concurrently, and the original owner sees the second join before the first.
 #[tokio::test(start_paused = true)]
 async fn handoff_to_a_joiner_survives_an_out_of_order_view_change() {
-let cluster = Cluster::of(3).joining(1).joining(2).latency(LATENCY).start().await;
-    let joining = |indexes: &[usize]| {
-        cluster.members_with(&indexes.iter().map(|index| (*index, MemberState::Joining)).collect::<Vec<_>>())
-    };
-    for key in keys() {
-        cluster.put(0, &key, &key).await.unwrap();
-    }
-    cluster.change_views(&[1], &joining(&[2]));
+    let cluster = Cluster::of(3).joining(1).joining(2).latency(LATENCY).start().await;
+    fill(&cluster).await;
+    cluster.change_views(&[1], &cluster.members_with(&[(2, MemberState::Joining)]));
     cluster.wait_until_settled().await;
     // Change the view before any entry is handed off.
-    cluster.change_views(&[0], &joining(&[1]));
+    cluster.change_views(&[0], &cluster.members_with(&[(1, MemberState::Joining)]));
     sleep(Duration::from_millis(50)).await;
-    cluster.change_all_views(&joining(&[]));
-    cluster.wait_until_settled().await;
+    cluster.settle_with_states(&[]).await;
     sleep(Duration::from_secs(60)).await;
-    for key in keys() {
-        assert_eq!(text(&cluster.get(0, &key).await.unwrap()), key);
-    }
+    get_all(&cluster, &[0]).await;
 }
 
 /// The joiner learns of the old invalidation just before the handoff, and must not apply it to newer values.
@@ -398,14 +368,10 @@ let cluster = Cluster::of(3).joining(1).joining(2).latency(LATENCY).start().awai
 async fn values_put_after_an_invalidation_survive_a_handoff() {
     let cluster = Cluster::of(4).joining(3).start().await;
     cluster.groups[0].invalidate_all(TIMEOUT).await.unwrap();
-    for key in keys() {
-        cluster.groups[0].put(key.clone(), Value::from(key), None, Condition::Always, TIMEOUT).await.unwrap();
-    }
+    fill(&cluster).await;
     cluster.settle_with_states(&[]).await;
     sleep(Duration::from_secs(60)).await;
-    for key in keys() {
-        assert_eq!(text(&cluster.get(0, &key).await.unwrap()), key);
-    }
+    get_all(&cluster, &[0]).await;
 }
 
 /// The new owner receives large values while an unrelated tag is repeatedly invalidated.
@@ -413,7 +379,7 @@ async fn values_put_after_an_invalidation_survive_a_handoff() {
 async fn large_values_survive_unrelated_invalidations_during_handoff() {
     let cluster = Cluster::of(4).joining(3).latency(LATENCY).start().await;
     let value = |key: &str| Value::from(key.repeat(70_000 / key.len()).into_bytes());
-    for key in keys() {
+    for key in numbered_keys(KEYS) {
         cluster.groups[0].put(key.clone(), value(&key), None, Condition::Always, TIMEOUT).await.unwrap();
     }
     cluster.set_states(&[]);
@@ -425,7 +391,7 @@ async fn large_values_survive_unrelated_invalidations_during_handoff() {
     });
     sleep(Duration::from_secs(60)).await;
     invalidator.abort();
-    for key in keys() {
+    for key in numbered_keys(KEYS) {
         assert_eq!(cluster.get(0, &key).await.unwrap().value, Some(value(&key)), "{key}");
     }
 }
@@ -434,45 +400,33 @@ async fn large_values_survive_unrelated_invalidations_during_handoff() {
 /// (W5).
 #[tokio::test(start_paused = true)]
 async fn drain_loses_nothing_if_the_next_owner_is_dead() {
-    let cluster = Cluster::of(4).joining(3).start().await;
-    let keys: Vec<String> = keys().into_iter().filter(|key| cluster.owner(key) == 0).collect();
-    for key in &keys {
-        cluster.groups[0].put(key, Value::from(key.clone()), None, Condition::Always, TIMEOUT).await.unwrap();
-    }
-    cluster.block(1);
-    cluster.pause_tasks(1);
-    let draining = cluster.members_with(&[(0, MemberState::Draining), (3, MemberState::Joining)]);
-    let without_the_dead = without(&draining, 1);
-    for view in [draining, without_the_dead] {
-        cluster.change_views(&[0, 2, 3], &view);
-        sleep(Duration::from_secs(1)).await;
-    }
+    let cluster = Cluster::of(3).start().await;
+    let keys = keys_of(&cluster, 0, KEYS);
+    put_all(&cluster, 0, &keys, "v").await;
+    cluster.power_off(1);
+    cluster.set_states(&[(0, MemberState::Draining)]);
+    sleep(SECOND).await;
+    cluster.unlist(1);
+    sleep(SECOND).await;
     timeout(TIMEOUT, cluster.nodes[0].handed_over()).await.unwrap();
-    for key in &keys {
-        assert_eq!(text(&cluster.get(2, key).await.unwrap()), key);
-    }
+    assert_all(&cluster, 2..3, &keys, "v").await;
 }
 
 /// A node joins and immediately drains, while its entries are delayed by a second.
 #[tokio::test(start_paused = true)]
 async fn slots_returned_during_handoff_lose_no_entries_and_accept_writes() {
     let cluster = Cluster::of(2).joining(1).start().await;
-    let put = |key: &str| {
-        cluster.groups[0].put(key.to_owned(), Value::from(format!("{key}=0")), None, Condition::Always, TIMEOUT)
-    };
-    for key in keys() {
-        put(&key).await.unwrap();
-    }
-    let pages = cluster.filter(0);
-    pages.hold_pages();
+    fill(&cluster).await;
+    cluster.filter(0).hold_pages();
     cluster.settle_with_states(&[]).await;
-    let moved = keys().into_iter().find(|key| cluster.owner(key) == 1).unwrap();
+    let moved = cluster.key_owned_by(1);
     cluster.set_states(&[(1, MemberState::Draining)]);
     let arrive = async {
-        sleep(Duration::from_secs(1)).await;
-        pages.release_pages().await;
+        sleep(SECOND).await;
+        cluster.filter(0).release_pages().await;
     };
-    tokio::join!(put(&moved), arrive).0.unwrap();
+    let value = format!("{moved}=0");
+    tokio::join!(cluster.put(0, &moved, &value), arrive).0.unwrap();
     get_all(&cluster, &[0]).await;
 }
 
@@ -486,11 +440,9 @@ async fn slots_returned_during_handoff_lose_no_entries_and_accept_writes() {
 async fn read_after_partition_and_crash(stand_in: usize, rejoins: bool) -> String {
     let side = |index| listed(if index == 0 { &[0] } else { &[1, 2] });
     let mut cluster = Cluster::of(3).write_through().without_quorum().first_views(side).start().await;
-    let whole = placement_among(3);
-    let key = keys().into_iter().find(|key| (whole.owner(key), whole.stand_in(key)) == (1, stand_in)).unwrap();
-    for (index, value) in [(0, "old"), (1, "new")] {
-        cluster.groups[index].put(&key, Value::from(value), None, Condition::Always, TIMEOUT).await.unwrap();
-    }
+    let key = placement_among(3).key_on(1, stand_in);
+    cluster.put(0, &key, "old").await.unwrap();
+    cluster.put(1, &key, "new").await.unwrap();
     cluster.crash(1);
     let mut healed = listed(&[0, 2]);
     if rejoins {
@@ -504,11 +456,9 @@ async fn read_after_partition_and_crash(stand_in: usize, rejoins: bool) -> Strin
 
 #[tokio::test(start_paused = true)]
 async fn value_cached_during_a_partition_does_not_hide_a_dead_owners_write() {
-    let mut answers = Vec::new();
     for (stand_in, rejoins) in [(0, false), (2, false), (2, true)] {
-        answers.push(read_after_partition_and_crash(stand_in, rejoins).await);
+        assert_eq!(read_after_partition_and_crash(stand_in, rejoins).await, "new", "{stand_in} {rejoins}");
     }
-    assert_eq!(answers, ["new"; 3]);
 }
 
 /// Two nodes join, but the original owner's member list includes only one of them.
@@ -516,10 +466,8 @@ async fn value_cached_during_a_partition_does_not_hide_a_dead_owners_write() {
 async fn claimer_unknown_to_the_owner_backs_off_and_loses_no_write() {
     let list = |index| listed(if index == 0 { &[0] } else { &[0, 1, 2] });
     let cluster = Cluster::of(3).without_quorum().first_views(list).start_paused();
-    let keys = &keys()[..30];
-    for key in keys {
-        cluster.put(0, key, "old").await.unwrap();
-    }
+    let keys = &numbered_keys(30);
+    put_all(&cluster, 0, keys, "old").await;
     cluster.set_views(&[0], &[0, 1]);
     cluster.resume_all_tasks();
     sleep(TIMEOUT).await;
@@ -537,22 +485,22 @@ async fn claimer_unknown_to_the_owner_backs_off_and_loses_no_write() {
 /// A node is unreachable while another joins. The joiner sees it return before it has learned of the joiner.
 #[tokio::test(start_paused = true)]
 async fn returning_node_does_not_cost_a_joiner_values_in_unrelated_slots() {
-    let cluster = Cluster::of(3).joining(2).start().await;
-    cluster.set_views(&[0], &[0, 1]);
-    let keys: Vec<String> = keys().into_iter().filter(|key| cluster.owner(key) == 1).collect();
-    cluster.block(0);
-    cluster.set_views(&[1, 2], &[1, 2]);
-    sleep(PAST_HANDOFF_WINDOW).await;
-    for key in &keys {
-        cluster.groups[2].put(key, Value::from(key.clone()), None, Condition::Always, TIMEOUT).await.unwrap();
-    }
-    cluster.reconnect(0);
-    for index in [2, 1, 0] {
-        cluster.set_views(&[index], &[0, 1, 2]);
-        sleep(Duration::from_secs(1)).await;
-    }
-    for key in keys.iter().filter(|key| cluster.owner(key) == 2) {
-        assert_eq!(text(&cluster.get(2, key).await.unwrap()), key);
+    for nodes in with_and_without_quorum(3) {
+        let cluster = nodes.joining(2).start().await;
+        cluster.set_views(&[0], &[0, 1]);
+        let keys = keys_of(&cluster, 1, KEYS);
+        cluster.block(0);
+        cluster.set_views(&[1, 2], &[1, 2]);
+        sleep(PAST_HANDOFF_WINDOW).await;
+        put_all(&cluster, 2, &keys, "v").await;
+        cluster.reconnect(0);
+        for index in [2, 1, 0] {
+            cluster.set_views(&[index], &[0, 1, 2]);
+            sleep(SECOND).await;
+        }
+        for key in keys.iter().filter(|key| cluster.owner(key) == 2) {
+            assert_eq!(text(&cluster.get(2, key).await.unwrap()), "v");
+        }
     }
 }
 
@@ -561,14 +509,13 @@ async fn returning_node_does_not_cost_a_joiner_values_in_unrelated_slots() {
 async fn late_page_does_not_undo_a_delete() {
     for delay in [Duration::from_millis(100), PAST_HANDOFF_WINDOW] {
         let cluster = Cluster::of(2).joining(1).start().await;
-        let pages = cluster.filter(0);
-        pages.hold_pages();
-        let key = keys().into_iter().find(|key| placement_among(2).owner(key) == 1).unwrap();
+        cluster.filter(0).hold_pages();
+        let key = placement_among(2).key_owned_by(1);
         cluster.put(0, &key, "old").await.unwrap();
         cluster.set_states(&[]);
         sleep(delay).await;
-        cluster.groups[1].delete(&key, Condition::Always, TIMEOUT).await.unwrap();
-        pages.release_pages().await;
+        cluster.delete(1, &key).await.unwrap();
+        cluster.filter(0).release_pages().await;
         assert_eq!(cluster.get(1, &key).await.unwrap().value, None, "{delay:?}");
     }
 }
@@ -577,21 +524,16 @@ async fn late_page_does_not_undo_a_delete() {
 #[tokio::test(start_paused = true)]
 async fn slots_are_not_given_back_before_their_values_have_arrived() {
     let cluster = Cluster::of(2).joining(1).start().await;
-    let pages = cluster.filter(0);
-    pages.hold_pages();
-    for key in keys() {
-        cluster.put(0, &key, &key).await.unwrap();
-    }
+    cluster.filter(0).hold_pages();
+    fill(&cluster).await;
     let before = cluster.nodes[0].view().members().clone();
     cluster.change_views(&[1], &listed(&[0, 1]));
     sleep(Duration::from_millis(100)).await;
     cluster.change_views(&[1], &before);
-    sleep(Duration::from_secs(1)).await;
-    pages.release_pages().await;
+    sleep(SECOND).await;
+    cluster.filter(0).release_pages().await;
     sleep(PAST_HANDOFF_WINDOW).await;
-    for key in keys() {
-        assert_eq!(text(&cluster.get(0, &key).await.unwrap()), key);
-    }
+    get_all(&cluster, &[0]).await;
 }
 
 /// A new member makes the new owner detach its flights, including those that are fetching large values.
@@ -600,7 +542,7 @@ async fn large_values_survive_a_further_join_during_handoff() {
     for offset_ms in [45, 50, 55, 60] {
         let cluster = Cluster::of(2).joining(1).latency(LATENCY).start().await;
         let value = Value::from(vec![0; 70_000]);
-        let keys = &keys()[..60];
+        let keys = &numbered_keys(60);
         for key in keys {
             cluster.groups[0].put(key, value.clone(), None, Condition::Always, TIMEOUT).await.unwrap();
         }
@@ -619,9 +561,7 @@ async fn large_values_survive_a_further_join_during_handoff() {
 #[tokio::test(start_paused = true)]
 async fn claimer_that_finds_no_holder_waits_for_a_silent_member() {
     for does_target_leave in [false, true] {
-        let pair = placement_among(2);
-        let all = placement_among(3);
-        let key = keys().into_iter().find(|key| pair.owner(key) == 1 && all.owner(key) == 2).unwrap();
+        let key = placement_among(3).key_on(2, 1);
         let cluster = Cluster::of(3).joining(1).joining(2).start().await;
         cluster.put(0, &key, "old").await.unwrap();
         cluster.change_views(&[2], &cluster.members_with(&[(2, MemberState::Joining)]));
@@ -651,5 +591,32 @@ async fn values_loaded_just_after_an_invalidation_survive_a_handoff() {
     cluster.set_states(&[]);
     sleep(PAST_HANDOFF_WINDOW).await;
     get_all(&cluster, &[0]).await;
+    assert_eq!(cluster.origin.requests(), KEYS);
+}
+
+/// As after a cut, the owner releases its slots to a peer that does not list it (H1).
+#[tokio::test(start_paused = true)]
+async fn miss_asks_a_previous_owner_that_is_not_listed_again_yet() {
+    let cluster = Cluster::of(3).start().await;
+    let key = cluster.key_on(0, 2);
+    let unread = format!("{{g:{key}}}");
+    put_all(&cluster, 0, &[key.clone(), unread.clone()], "old").await;
+    cluster.filter(0).hold_pages();
+    cluster.set_views(&[2], &[1, 2]);
+    assert_eq!(cluster.read(2, &key).await, some("old"));
+    cluster.block(0);
+    assert_eq!(cluster.get(2, &unread).await.unwrap_err().kind(), ErrorKind::OwnerUnreachable);
+}
+
+/// The joiner's frames wait until the previous owner has refreshed its list, but the reads in them do not (W1).
+#[tokio::test(start_paused = true)]
+async fn read_from_a_previous_owner_does_not_wait_for_its_view() {
+    let cluster = Cluster::of(2).joining(1).loading().start().await;
+    get_all(&cluster, &[0]).await;
+    let key = placement_among(2).key_owned_by(1);
+    cluster.filter(0).hold_pages();
+    cluster.pause_tasks(0);
+    cluster.set_views(&[1], &[0, 1]);
+    timeout(SECOND / 10, cluster.get(1, &key)).await.expect("the get waits for no refresh").unwrap();
     assert_eq!(cluster.origin.requests(), KEYS);
 }

@@ -1,15 +1,14 @@
 //! Other nodes may take over the slots of a paused node. On resuming, it must reconcile with them before it serves
-//! again (A1, W5).
+//! again (A1, W5). A quorum replaces these rules with Q1 and Q3.
 
 use std::{
     sync::{Barrier, mpsc},
     thread,
 };
 
-use larder_core::{MemberState, Moment, peer::Condition};
-use tokio::time::{advance, sleep, timeout};
+use larder_core::Moment;
 
-use crate::*;
+use super::*;
 
 /// The index of the node that gets paused.
 const PAUSED_NODE: usize = 0;
@@ -20,53 +19,37 @@ const PAUSE: Duration = Duration::from_secs(3);
 /// More scheduler yields than a resumed node needs to learn that it was removed and which of its slots have moved.
 const RESUME_STEPS_MAX: usize = 6;
 
-/// Returns a three-node write-through cluster and a key owned by [`PAUSED_NODE`].
-async fn write_through_cluster(table: &FakeTable) -> (Cluster, String) {
-    let cluster = Cluster::of(4).write_through().table(table).start().await;
-    let cluster = start_with_joiner(cluster).await;
-    let key = cluster.key_owned_by(PAUSED_NODE);
-    (cluster, key)
-}
-
 /// Pauses the node and lets the other nodes take over its slots.
 async fn pause_node(cluster: &Cluster) {
-    let names: Vec<_> = cluster.nodes.iter().map(|node| node.name().to_string()).collect();
-    cluster.network.hold(&names[PAUSED_NODE]);
-    cluster.pause_tasks(PAUSED_NODE);
-    cluster.change_views(&[1, 2], &members(&names[1..3]));
+    cluster.pause(PAUSED_NODE);
+    cluster.unlist(PAUSED_NODE);
     sleep(PAUSE).await;
 }
 
 /// Adds the paused node back to the other nodes' views and resumes it.
-fn resume_node(cluster: &mut Cluster) {
-    cluster.change_views(&[1, 2], &cluster.members_with(&[(3, MemberState::Joining)]));
-    cluster.release(PAUSED_NODE);
-    cluster.resume_tasks(PAUSED_NODE);
+fn resume_node(cluster: &Cluster) {
+    cluster.set_views(&[1, 2], &[0, 1, 2]);
+    cluster.resume(PAUSED_NODE);
 }
 
 #[tokio::test(start_paused = true)]
 async fn resumed_node_returns_writes_made_during_its_pause() {
-    let mut cluster = Cluster::of(4).joining(3).start().await;
-    let key = cluster.key_owned_by(PAUSED_NODE);
-    cluster.put(1, &key, "old").await.unwrap();
-    pause_node(&cluster).await;
-    cluster.put(1, &key, "new").await.unwrap();
-    resume_node(&mut cluster);
-    cluster.assert_read(0..3, &key, "new").await;
+    for nodes in with_and_without_quorum(3) {
+        let (cluster, key) = start_with_old_value(nodes).await;
+        pause_node(&cluster).await;
+        cluster.put(1, &key, "new").await.unwrap();
+        resume_node(&cluster);
+        cluster.assert_read(0..3, &key, "new").await;
+    }
 }
 
 /// The node stays in its own member list, as it would with static membership.
 #[tokio::test(start_paused = true)]
 async fn resumed_node_that_was_removed_forwards_requests_to_the_members() {
-    let mut cluster = Cluster::of(4).joining(3).start().await;
-    let key = cluster.key_owned_by(PAUSED_NODE);
-    cluster.put(1, &key, "old").await.unwrap();
-    // Node 3 would still consider the paused node a member.
-    cluster.block(3);
+    let (cluster, key) = start_with_old_value(Cluster::of(3).without_quorum()).await;
     pause_node(&cluster).await;
     cluster.put(1, &key, "new").await.unwrap();
-    cluster.release(PAUSED_NODE);
-    cluster.resume_tasks(PAUSED_NODE);
+    cluster.resume(PAUSED_NODE);
     for _ in 0..3 {
         let result = timeout(2 * PAUSE, cluster.get(PAUSED_NODE, &key)).await.expect("it does not wait for ever");
         assert_eq!(text(&result.unwrap()), "new");
@@ -77,43 +60,33 @@ async fn resumed_node_that_was_removed_forwards_requests_to_the_members() {
 /// The resumed node reconciles with its peers before it learns that a member has left.
 #[tokio::test(start_paused = true)]
 async fn resumed_node_sees_writes_to_the_slots_of_a_departed_member() {
-    let mut cluster = Cluster::of(5).joining(4).start().await;
-    let names: Vec<_> = cluster.nodes.iter().map(|node| node.name().to_string()).collect();
-    let departed = cluster.nodes[3].clone();
-    let keys: Vec<String> = (0..400).map(|number| format!("k{number}")).filter(|key| cluster.owner(key) == 3).collect();
-    cluster.network.hold(&names[PAUSED_NODE]);
-    cluster.pause_tasks(PAUSED_NODE);
-    for view in [members(&names[1..]), members(&names[1..3])] {
-        cluster.nodes[1..].iter().for_each(|node| node.change_view(view.clone()).unwrap());
+    // Five nodes keep a majority without these two.
+    for nodes in [Cluster::of(5), Cluster::of(4).without_quorum()] {
+        let cluster = nodes.start().await;
+        let keys = keys_of(&cluster, 3, 200);
+        let others = Vec::from_iter(1..cluster.nodes.len());
+        let remaining = without(&cluster.members_with(&[]), 3);
+        pause_node(&cluster).await;
+        cluster.change_views(&others, &without(&remaining, PAUSED_NODE));
         sleep(PAUSE).await;
-    }
-    departed.handed_over().await;
-    cluster.block(3);
-    for key in &keys {
-        cluster.put(1, key, "v").await.unwrap();
-    }
-    let remaining = members(&names[..3]);
-    cluster.nodes[1..3].iter().for_each(|node| node.change_view(remaining.clone()).unwrap());
-    cluster.network.release(&names[PAUSED_NODE]);
-    cluster.resume_tasks(PAUSED_NODE);
-    sleep(PAUSE).await;
-    cluster.change_views(&[PAUSED_NODE], &remaining);
-    assert!(keys.iter().any(|key| cluster.owner(key) == PAUSED_NODE), "some keys moved to the resumed node");
-    for key in &keys {
-        cluster.assert_read(0..3, key, "v").await;
+        cluster.nodes[3].handed_over().await;
+        cluster.power_off(3);
+        put_all(&cluster, 1, &keys, "v").await;
+        cluster.change_views(&others, &remaining);
+        cluster.resume(PAUSED_NODE);
+        sleep(PAUSE).await;
+        cluster.change_views(&[PAUSED_NODE], &remaining);
+        assert!(keys.iter().any(|key| cluster.owner(key) == PAUSED_NODE), "some keys moved to the resumed node");
+        assert_all(&cluster, 0..3, &keys, "v").await;
     }
 }
 
 /// Returns a cluster and a key that the paused node has cached as "old". All other nodes have just removed that node.
 async fn cluster_that_removes_the_paused_node() -> (Cluster, String) {
-    let cluster = Cluster::of(4).joining(3).start().await;
-    let key = cluster.key_owned_by(PAUSED_NODE);
-    cluster.put(1, &key, "old").await.unwrap();
-    cluster.hold(PAUSED_NODE);
-    cluster.pause_tasks(PAUSED_NODE);
+    let (cluster, key) = start_with_old_value(Cluster::of(4).joining(3).without_quorum()).await;
+    cluster.pause(PAUSED_NODE);
     sleep(PAUSE).await;
-    let others = without(cluster.nodes[1].view().members(), cluster.nodes[PAUSED_NODE].name());
-    cluster.nodes[1..].iter().for_each(|node| node.change_view(others.clone()).unwrap());
+    cluster.unlist(PAUSED_NODE);
     (cluster, key)
 }
 
@@ -121,7 +94,7 @@ async fn cluster_that_removes_the_paused_node() -> (Cluster, String) {
 async fn get_before_the_successors_reply(cluster: &Cluster, key: &str) -> String {
     let release = async {
         sleep(Duration::from_millis(1200)).await;
-        cluster.nodes.iter().for_each(|node| cluster.network.release(node.name()));
+        cluster.connect(&[0, 1, 2, 3]);
     };
     text(&tokio::join!(cluster.get(PAUSED_NODE, key), release).0.unwrap()).to_owned()
 }
@@ -129,20 +102,19 @@ async fn get_before_the_successors_reply(cluster: &Cluster, key: &str) -> String
 /// The node resumes before its successors have taken over, so their first reports are empty.
 #[tokio::test(start_paused = true)]
 async fn readmitted_node_waits_for_the_reports_of_slow_successors() {
-    let (mut cluster, key) = cluster_that_removes_the_paused_node().await;
+    let (cluster, key) = cluster_that_removes_the_paused_node().await;
     cluster.resume_tasks(PAUSED_NODE);
     cluster.put(1, &key, "new").await.unwrap();
-    cluster.nodes[1..3].iter().for_each(|node| cluster.network.hold(node.name()));
-    let all = cluster.nodes[PAUSED_NODE].view().members().clone();
-    cluster.nodes[1..].iter().for_each(|node| node.change_view(all.clone()).unwrap());
+    (1..3).for_each(|index| cluster.hold(index));
+    cluster.set_states(&[(3, MemberState::Joining)]);
     assert_eq!(get_before_the_successors_reply(&cluster, &key).await, "new");
 }
 
 #[tokio::test(start_paused = true)]
 async fn second_pause_during_the_membership_check_starts_it_again() {
-    let (mut cluster, key) = cluster_that_removes_the_paused_node().await;
+    let (cluster, key) = cluster_that_removes_the_paused_node().await;
     cluster.put(1, &key, "new").await.unwrap();
-    cluster.nodes[1..].iter().for_each(|node| cluster.network.hold(node.name()));
+    (1..4).for_each(|index| cluster.hold(index));
     cluster.resume_tasks(PAUSED_NODE);
     sleep(Duration::from_millis(100)).await;
     advance(PAUSE).await;
@@ -152,112 +124,112 @@ async fn second_pause_during_the_membership_check_starts_it_again() {
 /// The node must stop waiting for the slowest peer before the other peers' replies expire.
 #[tokio::test(start_paused = true)]
 async fn resumed_node_serves_even_if_one_peer_does_not_reply() {
-    let mut cluster = Cluster::of(4).joining(3).start().await;
-    let key = cluster.key_owned_by(PAUSED_NODE);
-    cluster.put(1, &key, "v").await.unwrap();
-    cluster.pause_tasks(PAUSED_NODE);
-    sleep(PAUSE).await;
-    cluster.hold(2);
-    cluster.resume_tasks(PAUSED_NODE);
-    assert_eq!(text(&cluster.get(PAUSED_NODE, &key).await.unwrap()), "v");
+    for nodes in with_and_without_quorum(3) {
+        let (cluster, key) = start_with_old_value(nodes).await;
+        cluster.pause(PAUSED_NODE);
+        sleep(PAUSE).await;
+        cluster.hold(2);
+        cluster.resume(PAUSED_NODE);
+        assert_eq!(text(&cluster.get(PAUSED_NODE, &key).await.unwrap()), "old");
+    }
 }
 
 /// The get that triggers reconciliation may be cancelled at any step.
 #[tokio::test(start_paused = true)]
 async fn resumed_node_reclaims_its_slots_even_if_the_first_get_is_cancelled() {
-    let mut cluster = Cluster::of(4).joining(3).start().await;
-    let key = cluster.key_owned_by(PAUSED_NODE);
-    for steps in 0..RESUME_STEPS_MAX {
-        pause_node(&cluster).await;
-        let value = steps.to_string();
-        cluster.put(1, &key, &value).await.unwrap();
-        resume_node(&mut cluster);
-        cluster.pause_tasks(PAUSED_NODE);
-        let first = cluster.spawn_get(PAUSED_NODE, &key);
-        for _ in 0..steps {
-            tokio::task::yield_now().await;
+    for nodes in with_and_without_quorum(3) {
+        let (cluster, key) = start_with_old_value(nodes).await;
+        for steps in 0..RESUME_STEPS_MAX {
+            pause_node(&cluster).await;
+            let value = steps.to_string();
+            cluster.put(1, &key, &value).await.unwrap();
+            resume_node(&cluster);
+            cluster.pause_tasks(PAUSED_NODE);
+            let first = cluster.spawn_get(PAUSED_NODE, &key);
+            for _ in 0..steps {
+                tokio::task::yield_now().await;
+            }
+            first.abort();
+            run_ready_tasks().await;
+            cluster.resume_tasks(PAUSED_NODE);
+            cluster.assert_read(0..3, &key, &value).await;
         }
-        first.abort();
-        run_ready_tasks().await;
-        cluster.resume_tasks(PAUSED_NODE);
-        cluster.assert_read(0..3, &key, &value).await;
     }
 }
 
 /// The write succeeded, so the value that other nodes loaded during the pause is stale.
 #[tokio::test(start_paused = true)]
 async fn write_spanning_a_pause_is_not_hidden_by_values_cached_meanwhile() {
-    let table = FakeTable::new();
-    let (mut cluster, key) = write_through_cluster(&table).await;
-    table.set(&key, "old");
-    table.pause_writes();
-    let write = cluster.spawn_put(PAUSED_NODE, &key, "new");
-    table.wait_for_writes(1).await;
-    pause_node(&cluster).await;
-    for index in [1, 2] {
-        assert_eq!(text(&cluster.get(index, &key).await.unwrap()), "old", "at {index}");
+    for nodes in with_and_without_quorum(3) {
+        let cluster = nodes.write_through().start().await;
+        let key = cluster.key_owned_by(PAUSED_NODE);
+        cluster.table.set(&key, "old");
+        cluster.table.pause_writes();
+        let write = cluster.spawn_put(PAUSED_NODE, &key, "new");
+        cluster.table.wait_for_writes(1).await;
+        pause_node(&cluster).await;
+        cluster.assert_read(1..3, &key, "old").await;
+        resume_node(&cluster);
+        cluster.table.allow_writes(1);
+        write.await.unwrap().unwrap();
+        cluster.assert_read(0..3, &key, "new").await;
     }
-    resume_node(&mut cluster);
-    table.allow_writes(1);
-    write.await.unwrap().unwrap();
-    cluster.assert_read(0..3, &key, "new").await;
 }
 
 /// Other nodes may have written the key during the pause, and the condition must see their write.
 #[tokio::test(start_paused = true)]
 async fn write_condition_is_re_evaluated_after_a_pause() {
-    let table = FakeTable::new();
-    let (mut cluster, key) = write_through_cluster(&table).await;
-    table.pause_loads();
-    let early = cluster.spawn_put_if(PAUSED_NODE, &key, "early", Condition::IfAbsent, 4 * TIMEOUT);
-    table.wait_for_loads(1).await;
-    pause_node(&cluster).await;
-    cluster.put(1, &key, "late").await.unwrap();
-    // Complete the load at the moment the node resumes.
-    table.allow_loads(1_000);
-    resume_node(&mut cluster);
-    assert_eq!(early.await.unwrap().unwrap_err().kind(), larder_core::ErrorKind::VersionMismatch);
-    cluster.assert_read(0..3, &key, "late").await;
+    for nodes in with_and_without_quorum(3) {
+        let cluster = nodes.write_through().start().await;
+        let key = cluster.key_owned_by(PAUSED_NODE);
+        cluster.table.pause_loads();
+        let early = cluster.spawn_put_if(PAUSED_NODE, &key, "early", Condition::IfAbsent, 4 * TIMEOUT);
+        cluster.table.wait_for_loads(1).await;
+        pause_node(&cluster).await;
+        cluster.put(1, &key, "late").await.unwrap();
+        // Complete the load at the moment the node resumes.
+        cluster.table.allow_loads(1_000);
+        resume_node(&cluster);
+        assert_eq!(early.await.unwrap().unwrap_err().kind(), ErrorKind::VersionMismatch);
+        cluster.assert_read(0..3, &key, "late").await;
+    }
 }
 
 /// A get that arrives before the node has noticed the pause must not receive a value read before the pause.
 #[tokio::test(start_paused = true)]
 async fn get_joining_a_load_that_spans_a_pause_sees_newer_writes() {
-    let table = FakeTable::new();
-    let (mut cluster, key) = write_through_cluster(&table).await;
-    table.set(&key, "old");
-    table.pause_loads();
-    let early = cluster.spawn_get(PAUSED_NODE, &key);
-    table.wait_for_loads(1).await;
-    pause_node(&cluster).await;
-    cluster.put(1, &key, "new").await.unwrap();
-    cluster.change_views(&[1, 2], &cluster.members_with(&[(3, MemberState::Joining)]));
-    let late = cluster.spawn_get(PAUSED_NODE, &key);
-    run_ready_tasks().await;
-    resume_node(&mut cluster);
-    // The waiters may have to start new loads.
-    table.allow_loads(9);
-    assert_eq!(text(&late.await.unwrap().unwrap()), "new");
-    timeout(TIMEOUT, early).await.unwrap().unwrap().unwrap();
-    cluster.assert_read(0..3, &key, "new").await;
+    for nodes in with_and_without_quorum(3) {
+        let cluster = nodes.write_through().start().await;
+        let key = cluster.key_owned_by(PAUSED_NODE);
+        cluster.table.set(&key, "old");
+        cluster.table.pause_loads();
+        let early = cluster.spawn_get(PAUSED_NODE, &key);
+        cluster.table.wait_for_loads(1).await;
+        pause_node(&cluster).await;
+        cluster.put(1, &key, "new").await.unwrap();
+        cluster.set_views(&[1, 2], &[0, 1, 2]);
+        let late = cluster.spawn_get(PAUSED_NODE, &key);
+        run_ready_tasks().await;
+        resume_node(&cluster);
+        // The waiters may have to start new loads.
+        cluster.table.allow_loads(9);
+        assert_eq!(text(&late.await.unwrap().unwrap()), "new");
+        timeout(TIMEOUT, early).await.unwrap().unwrap().unwrap();
+        cluster.assert_read(0..3, &key, "new").await;
+    }
 }
 
 /// An owner whose view never changed has no reason to start reconciliation itself.
 #[tokio::test(start_paused = true)]
 async fn node_that_took_over_slots_notifies_the_unaware_owner() {
-    let cluster = Cluster::of(4).joining(3).start().await;
-    let names: Vec<_> = cluster.nodes.iter().map(|node| node.name().to_string()).collect();
-    let partitioned = &cluster.nodes[2];
-    cluster.network.hold(&names[0]);
-    partitioned.change_view(members(&names[1..3])).unwrap();
+    let cluster = Cluster::of(3).without_quorum().start().await;
+    let key = cluster.key_on(0, 2);
+    cluster.hold(0);
+    cluster.set_views(&[2], &[1, 2]);
     sleep(PAUSE).await;
-    let is_taken_over =
-        |key: &String| partitioned.place("g", key.as_bytes()).owner.as_ref() == Some(partitioned.name());
-    let mut keys = (0..).map(|number| format!("k{number}"));
-    let key = keys.find(|key| cluster.owner(key) == 0 && is_taken_over(key)).unwrap();
     cluster.put(2, &key, "new").await.unwrap();
-    partitioned.change_view(cluster.members_with(&[(3, MemberState::Joining)])).unwrap();
-    cluster.network.release(&names[0]);
+    cluster.set_views(&[2], &[0, 1, 2]);
+    cluster.release(0);
     sleep(Duration::from_millis(200)).await;
     cluster.wait_until_settled().await;
     cluster.assert_read(0..3, &key, "new").await;
@@ -287,24 +259,27 @@ impl Clock for SuspendingClock {
 /// phase.
 #[tokio::test(start_paused = true)]
 async fn entry_read_before_its_slot_returned_is_not_served_afterwards() {
-    let (resume, time) = mpsc::channel();
-    let (has_suspended, time) = (Barrier::new(2), Some(time).into());
-    let clock = Arc::new(SuspendingClock { clock: TokioClock::new(), has_suspended, time });
-    let (names, open) = (names(4), |node: &Node| node.open_group("g", GroupConfig::default(), None));
-    let (network, origin) = (FakeNetwork::with_claims(), FakeOrigin::new(1));
-    let cluster = Cluster::with_clocks(&network, &names, origin, |_| members(&names), open, |_| clock.clone());
-    let cluster = start_with_joiner(cluster).await;
-    let pages = cluster.filter(0);
-    pages.hold_pages();
-    let key = steal_key(&cluster).await;
-    let (group, asked) = (cluster.groups[0].clone(), key.clone());
-    let get = thread::Builder::new().name("suspended".into()).spawn(move || group.get_now(asked.as_bytes())).unwrap();
-    clock.has_suspended.wait();
-    pages.release_pages().await;
-    cluster.change_views(&[2], &cluster.nodes[0].view().members().clone());
-    sleep(TIMEOUT).await;
-    assert_eq!(text(&cluster.get(0, &key).await.unwrap()), "new");
-    resume.send(clock.now()).unwrap();
-    let answer = get.join().unwrap();
-    assert!(answer.is_none(), "{answer:?}");
+    for nodes in with_and_without_quorum(3) {
+        let (resume, time) = mpsc::channel();
+        let clock = Arc::new(SuspendingClock {
+            clock: TokioClock::new(),
+            has_suspended: Barrier::new(2),
+            time: Some(time).into(),
+        });
+        let cluster = nodes.clock(clock.clone()).start().await;
+        cluster.filter(0).hold_pages();
+        let key = steal_key(&cluster).await;
+        let group = cluster.groups[0].clone();
+        let asked = key.clone();
+        let get =
+            thread::Builder::new().name("suspended".into()).spawn(move || group.get_now(asked.as_bytes())).unwrap();
+        clock.has_suspended.wait();
+        cluster.filter(0).release_pages().await;
+        cluster.set_views(&[2], &[0, 1, 2]);
+        sleep(TIMEOUT).await;
+        assert_eq!(text(&cluster.get(0, &key).await.unwrap()), "new");
+        resume.send(clock.now()).unwrap();
+        let answer = get.join().unwrap();
+        assert!(answer.is_none(), "{answer:?}");
+    }
 }

@@ -3,16 +3,7 @@
 
 use std::future::ready;
 
-use crate::*;
-
-/// Starts the nodes, and returns a key of node 0, whose value is `old`.
-async fn start(nodes: ClusterBuilder) -> (Cluster, String) {
-    let cluster = nodes.start().await;
-    sleep(5 * SECOND).await;
-    let key = cluster.key_owned_by(0);
-    cluster.put(0, &key, "old").await.unwrap();
-    (cluster, key)
-}
+use super::*;
 
 async fn heal(cluster: &Cluster) {
     cluster.form_side(&[0, 1, 2]);
@@ -21,7 +12,7 @@ async fn heal(cluster: &Cluster) {
 
 #[tokio::test(start_paused = true)]
 async fn minority_refuses_although_its_view_is_whole_and_keeps_what_nobody_took() {
-    let (cluster, key) = start(Cluster::of(3)).await;
+    let (cluster, key) = start_with_old_value(Cluster::of(3).discovery(Discovery::Static)).await;
     cluster.cut_off(0);
     sleep(2 * SECOND).await;
     assert_eq!(cluster.get(0, &key).await.unwrap_err().kind(), ErrorKind::NoAuthority);
@@ -41,7 +32,7 @@ async fn minority_refuses_although_its_view_is_whole_and_keeps_what_nobody_took(
 /// The member never sees its removal, and returns before its keys have been taken over.
 #[tokio::test(start_paused = true)]
 async fn readmitted_member_serves_nothing_before_it_has_the_invalidations_that_it_missed() {
-    let (cluster, key) = start(Cluster::of(3)).await;
+    let (cluster, key) = start_with_old_value(Cluster::of(3)).await;
     cluster.cut_off(0);
     sleep(2 * SECOND).await;
     cluster.set_views(&[1, 2], &[1, 2]);
@@ -55,7 +46,7 @@ async fn readmitted_member_serves_nothing_before_it_has_the_invalidations_that_i
 
 #[tokio::test(start_paused = true)]
 async fn requests_of_peers_wait_for_the_quorum_of_a_member_that_they_have_just_readmitted() {
-    let (cluster, key) = start(Cluster::of(3)).await;
+    let (cluster, key) = start_with_old_value(Cluster::of(3)).await;
     cluster.set_views(&[1, 2], &[1, 2]);
     sleep(10 * SECOND).await;
     cluster.put(1, &key, "new").await.unwrap();
@@ -63,7 +54,8 @@ async fn requests_of_peers_wait_for_the_quorum_of_a_member_that_they_have_just_r
     (1..3).for_each(|peer| cluster.network.begin(0, peer, LinkFault::Hold));
     cluster.set_views(&[1, 2], &[0, 1, 2]);
     sleep(SECOND + SECOND / 10).await;
-    let (get, put) = (cluster.spawn_get(1, &key), cluster.spawn_put(2, &format!("{{g:{key}}}"), "other"));
+    let get = cluster.spawn_get(1, &key);
+    let put = cluster.spawn_put(2, &format!("{{g:{key}}}"), "other");
     sleep(SECOND / 10).await;
     (1..3).for_each(|peer| cluster.release(peer));
     assert_eq!(text(&get.await.unwrap().unwrap()), "new");
@@ -72,7 +64,7 @@ async fn requests_of_peers_wait_for_the_quorum_of_a_member_that_they_have_just_r
 
 #[tokio::test(start_paused = true)]
 async fn get_through_a_stand_in_waits_for_the_quorum_of_a_member_that_has_just_been_readmitted() {
-    let (cluster, key) = start(Cluster::of(3).write_through()).await;
+    let (cluster, key) = start_with_old_value(Cluster::of(3).write_through()).await;
     let requester = cluster.third_node(&key);
     cluster.cut_off(0);
     cluster.set_views(&[1, 2], &[1, 2]);
@@ -90,21 +82,19 @@ async fn get_through_a_stand_in_waits_for_the_quorum_of_a_member_that_has_just_b
 
 #[tokio::test(start_paused = true)]
 async fn new_node_does_not_give_up_after_one_round_that_a_silent_member_has_held_up() {
-    let (mut cluster, _) = start(Cluster::of(3)).await;
+    let mut cluster = Cluster::of(3).start().await;
     cluster.restart(0, &listed(&[0, 1, 2]));
-    cluster.connect(&[0, 1, 2]);
-    (1..3).for_each(|peer| cluster.network.begin(0, peer, LinkFault::Hold));
+    (1..3).for_each(|peer| cluster.withhold_from(0, peer, |call| matches!(call, ControlCall::Vouch { .. })));
     sleep(SECOND + SECOND / 4).await;
-    let get = cluster.spawn_get(0, &cluster.key_owned_by(1));
-    sleep(SECOND / 4).await;
-    (1..3).for_each(|peer| cluster.release(peer));
-    get.await.unwrap().unwrap();
+    (1..3).for_each(|peer| cluster.filter(peer).disable());
+    cluster.get(0, &cluster.key_owned_by(1)).await.unwrap();
 }
 
 #[tokio::test(start_paused = true)]
 async fn takeover_waits_until_the_previous_owner_has_lapsed() {
-    let (cluster, key) = start(Cluster::of(3).write_through()).await;
-    let (start, successor) = (Instant::now(), cluster.stand_in(&key));
+    let (cluster, key) = start_with_old_value(Cluster::of(3).write_through()).await;
+    let start = Instant::now();
+    let successor = cluster.stand_in(&key);
     cluster.cut_off(0);
     cluster.set_views(&[1, 2], &[1, 2]);
     assert_eq!(text(&cluster.get(successor, &key).await.unwrap()), "old");
@@ -119,20 +109,18 @@ async fn takeover_waits_until_the_previous_owner_has_lapsed() {
 #[tokio::test(start_paused = true)]
 async fn replaced_node_forfeits_its_values_even_if_its_successor_has_died() {
     for restarts_claims in [false, true] {
-        let (mut cluster, key) = start(Cluster::of(3)).await;
+        let (cluster, key) = start_with_old_value(Cluster::of(3)).await;
         let [_, successor, third] = cluster.roles(&key);
         cluster.cut_off(0);
         cluster.set_views(&[1, 2], &[1, 2]);
         cluster.put(successor, &key, "new").await.unwrap();
         if restarts_claims {
-            cluster.pause_tasks(0);
-            cluster.resume_tasks(0);
+            cluster.pause(0);
+            cluster.resume(0);
         }
 
-        cluster.pause_tasks(successor);
-        cluster.cut_off(successor);
-        cluster.connect(&[0, third]);
-        cluster.set_views(&[0, third], &[0, third]);
+        cluster.power_off(successor);
+        cluster.form_side(&[0, third]);
         sleep(SECOND).await;
         assert_eq!(cluster.get(0, &key).await.unwrap().value, None, "{restarts_claims}");
     }
@@ -140,7 +128,7 @@ async fn replaced_node_forfeits_its_values_even_if_its_successor_has_died() {
 
 #[tokio::test(start_paused = true)]
 async fn majoritys_values_survive_the_end_of_a_split() {
-    let (cluster, key) = start(Cluster::of(3)).await;
+    let (cluster, key) = start_with_old_value(Cluster::of(3)).await;
     let keys = [cluster.key_owned_by(1), key, cluster.key_owned_by(2)];
     cluster.cut_off(0);
     cluster.set_views(&[1, 2], &[1, 2]);
@@ -157,7 +145,7 @@ async fn majoritys_values_survive_the_end_of_a_split() {
 
 #[tokio::test(start_paused = true)]
 async fn slot_is_not_taken_from_a_node_that_a_third_vouches_for() {
-    let (cluster, key) = start(Cluster::of(3)).await;
+    let (cluster, key) = start_with_old_value(Cluster::of(3)).await;
     let [_, successor, third] = cluster.roles(&key);
     cluster.cut(0, successor);
     cluster.set_views(&[successor], &[1, 2]);
@@ -171,10 +159,11 @@ async fn slot_is_not_taken_from_a_node_that_a_third_vouches_for() {
 
 #[tokio::test(start_paused = true)]
 async fn requests_wait_out_a_short_lapse() {
-    let (cluster, key) = start(Cluster::of(3)).await;
+    let (cluster, key) = start_with_old_value(Cluster::of(3)).await;
     cluster.cut_off(0);
     sleep(2 * SECOND).await;
-    let (get, put) = (cluster.spawn_get(0, &key), cluster.spawn_put(0, &key, "old"));
+    let get = cluster.spawn_get(0, &key);
+    let put = cluster.spawn_put(0, &key, "old");
     let group = cluster.groups[0].clone();
     let invalidation = tokio::spawn(async move { group.invalidate_tags(&[b"other"], TIMEOUT).await });
     sleep(SECOND / 10).await;
@@ -186,16 +175,11 @@ async fn requests_wait_out_a_short_lapse() {
 
 #[tokio::test(start_paused = true)]
 async fn second_process_with_a_name_waits_until_the_first_has_lapsed() {
-    let (mut cluster, key) = start(Cluster::of(3)).await;
+    let (mut cluster, key) = start_with_old_value(Cluster::of(3).discovery(Discovery::Static)).await;
     let second = cluster.add_node_named("n0", &listed(&[0, 1, 2]));
-    let group = &cluster.groups[second];
-    group.put(&key, "new".into(), None, Condition::Always, TIMEOUT).await.unwrap_err();
-    cluster.pause_tasks(0);
-    group.put(&key, "new".into(), None, Condition::Always, TIMEOUT).await.unwrap();
-}
-
-async fn start_with_logs() -> (Cluster, String) {
-    start(Cluster::of(3).consent_logs(3)).await
+    cluster.put(second, &key, "new").await.unwrap_err();
+    cluster.pause(0);
+    cluster.put(second, &key, "new").await.unwrap();
 }
 
 /// Restarts the `restarted` nodes, and lets the `members` find each other.
@@ -215,7 +199,7 @@ async fn drain_last_node(cluster: &Cluster) {
 #[tokio::test(start_paused = true)]
 async fn survivor_keeps_its_values_only_if_the_restarted_peer_has_its_log() {
     for (returning, has_log) in [(1, true), (2, true), (1, false)] {
-        let (mut cluster, key) = start_with_logs().await;
+        let (mut cluster, key) = start_with_old_value(Cluster::of(3).consent_logs(3)).await;
         drain_last_node(&cluster).await;
         cluster.power_off(1);
         sleep(60 * SECOND).await;
@@ -230,7 +214,7 @@ async fn survivor_keeps_its_values_only_if_the_restarted_peer_has_its_log() {
 /// The survivor has not heard how far the peer's log has got since the takeover.
 #[tokio::test(start_paused = true)]
 async fn survivor_keeps_the_keys_that_it_took_over_just_before_a_second_crash() {
-    let (mut cluster, _) = start_with_logs().await;
+    let (mut cluster, _) = start_with_old_value(Cluster::of(3).consent_logs(3)).await;
     let key = cluster.key_owned_by(2);
     let [first, survivor, second] = cluster.roles(&key);
     cluster.power_off(first);
@@ -245,7 +229,7 @@ async fn survivor_keeps_the_keys_that_it_took_over_just_before_a_second_crash() 
 #[tokio::test(start_paused = true)]
 async fn node_forfeits_what_two_restarted_peers_wrote_before_they_died_unseen() {
     for has_log in [true, false] {
-        let (mut cluster, key) = start_with_logs().await;
+        let (mut cluster, key) = start_with_old_value(Cluster::of(3).consent_logs(3)).await;
         cluster.cut_off(0);
         restart(&mut cluster, &[1, 2], &[1, 2]).await;
         cluster.put(1, &key, "new").await.unwrap();
@@ -262,7 +246,7 @@ async fn node_forfeits_what_two_restarted_peers_wrote_before_they_died_unseen() 
 
 #[tokio::test(start_paused = true)]
 async fn log_of_a_node_that_left_before_the_survivor_started_is_proof_too() {
-    let (mut cluster, key) = start_with_logs().await;
+    let (mut cluster, key) = start_with_old_value(Cluster::of(3).consent_logs(3)).await;
     drain_last_node(&cluster).await;
     restart(&mut cluster, &[0], &[0, 1]).await;
     cluster.put(0, &key, "kept").await.unwrap();
@@ -275,7 +259,7 @@ async fn log_of_a_node_that_left_before_the_survivor_started_is_proof_too() {
 
 #[tokio::test(start_paused = true)]
 async fn log_of_a_replaced_node_is_no_proof() {
-    let (mut cluster, _) = start_with_logs().await;
+    let (mut cluster, _) = start_with_old_value(Cluster::of(3).consent_logs(3)).await;
     drain_last_node(&cluster).await;
     cluster.add_node(&listed(&[0, 1, 3]));
     restart(&mut cluster, &[], &[0, 1, 3]).await;
@@ -288,14 +272,13 @@ async fn log_of_a_replaced_node_is_no_proof() {
     cluster.power_off(1);
     cluster.power_off(3);
     restart(&mut cluster, &[2], &[0, 2]).await;
-    let answer = cluster.get(0, &key).await.unwrap();
-    assert_eq!(answer.value, None);
+    assert_eq!(cluster.read(0, &key).await, None);
 }
 
 #[tokio::test(start_paused = true)]
 async fn peer_that_ran_throughout_answers_for_one_that_restarted_without_a_log() {
     for restarted in [1, 2] {
-        let (mut cluster, key) = start(Cluster::of(3)).await;
+        let (mut cluster, key) = start_with_old_value(Cluster::of(3).discovery(Discovery::Static)).await;
         cluster.cut_off(0);
         sleep(5 * SECOND).await;
         cluster.restart(restarted, &listed(&[0, 1, 2]));
@@ -307,16 +290,15 @@ async fn peer_that_ran_throughout_answers_for_one_that_restarted_without_a_log()
 #[tokio::test(start_paused = true)]
 async fn consent_on_a_read_only_disk_counts_only_if_the_previous_owner_is_gone() {
     for is_gone in [true, false] {
-        let (cluster, key) = start(Cluster::of(3)).await;
+        let (cluster, key) = start_with_old_value(Cluster::of(3)).await;
         let writes = std::sync::atomic::AtomicU32::new(0);
         tokio::spawn(cluster.nodes[1].log_consents(None, move |_| {
             let is_first = writes.fetch_add(1, std::sync::atomic::Ordering::Relaxed) == 0;
             ready(if is_first { Ok(()) } else { Err(std::io::ErrorKind::ReadOnlyFilesystem.into()) })
         }));
-        cluster.cut_off(0);
-        if is_gone {
-            cluster.reconnect(0);
-            cluster.crash(0);
+        match is_gone {
+            true => cluster.crash(0),
+            false => cluster.cut_off(0),
         }
         sleep(SECOND).await;
         cluster.set_views(&[1, 2], &[1, 2]);

@@ -1,12 +1,8 @@
 //! Scans and counts of a group's keys, at rest and while keys and members come and go.
 
-use std::ops::Range;
+use larder_core::internal::Refusal;
 
-use larder_core::{ErrorKind, testing::peer::EchoNode};
-use tokio::time::sleep;
-
-use super::handoff::cluster_with_joiner;
-use crate::{gossip::Gossip, *};
+use crate::*;
 
 /// Puts a key for each number, and returns the keys in order.
 async fn fill(group: &Group, prefix: &str, numbers: Range<usize>) -> Vec<String> {
@@ -52,7 +48,7 @@ async fn few_keys_come_in_one_page_however_large_the_capacity() {
 #[tokio::test(start_paused = true)]
 async fn copies_and_missing_stale_or_invalidated_keys_do_not_count() {
     let config = GroupConfig { ttl: Some(TIMEOUT), stale_if_error: 9 * TIMEOUT, ..GroupConfig::default() };
-    let cluster = Cluster::of(4).joining(3).loading().config(&config).start().await;
+    let cluster = Cluster::of(3).loading().config(&config).start().await;
     cluster.get(0, "stale").await.unwrap();
     sleep(TIMEOUT).await;
     cluster.get(0, "missing").await.unwrap();
@@ -69,11 +65,12 @@ async fn copies_and_missing_stale_or_invalidated_keys_do_not_count() {
 #[tokio::test(start_paused = true)]
 async fn each_key_comes_once_while_tables_split_and_shrink() {
     let cluster =
-        Cluster::start(1, &GroupConfig { capacity_bytes: 4 << 10, ..GroupConfig::default() }, FakeOrigin::new(1), None);
+        Cluster::of(1).config(&GroupConfig { capacity_bytes: 4 << 10, ..GroupConfig::default() }).start().await;
     // The index was sized for the smaller capacity, so it has to grow.
     let group = &cluster.groups[0];
     group.set_config(GroupConfig::default()).unwrap();
-    let (keys, mut pages) = (fill(group, "k", 0..2_000).await, 0);
+    let keys = fill(group, "k", 0..2_000).await;
+    let mut pages = 0;
     let found = scan_all(async |last| {
         pages += 1;
         if pages == 3 {
@@ -95,17 +92,16 @@ async fn each_key_comes_once_while_tables_split_and_shrink() {
 #[tokio::test(start_paused = true)]
 async fn no_key_is_missed_while_members_join_and_drain() {
     for seed in 0..4 {
-        let states = [MemberState::Joining, MemberState::Serving, MemberState::Serving, MemberState::Serving];
-        let open = |node: &Node| node.open_group("g", GroupConfig::default(), None);
-        let gossip = Gossip::start(seed, &states.map(Some), 40, open).await;
-        let group = || gossip.random_node().group("g").unwrap();
+        let cluster = gossip::start(Cluster::of(4).joining(0), seed).await;
+        let group = || gossip::random_node(&cluster).group("g").unwrap();
         let keys = fill(&group(), "k", 0..200).await;
         for (index, state) in [(0, MemberState::Serving), (2, MemberState::Draining)] {
-            let (change_at, mut pages) = (1 + gossip.random_below(8), 0);
+            let change_at = fastrand::usize(1..=8);
+            let mut pages = 0;
             let scan = scan_all(async |_| {
                 pages += 1;
                 if pages == change_at {
-                    gossip.announce(index, Some(state));
+                    gossip::announce(&cluster, index, Some(state));
                 }
                 group()
             });
@@ -119,7 +115,7 @@ async fn no_key_is_missed_while_members_join_and_drain() {
 
 #[tokio::test(start_paused = true)]
 async fn scan_does_not_pass_an_owner_that_waits_for_entries() {
-    let mut cluster = Cluster::of(2).joining(1).start().await;
+    let cluster = Cluster::of(2).joining(1).start().await;
     let keys = fill(&cluster.groups[0], "k", 0..50).await;
     // Without this task, the previous owner releases its slots but offers nothing.
     cluster.pause_tasks(0);
@@ -134,13 +130,12 @@ async fn scan_does_not_pass_an_owner_that_waits_for_entries() {
 /// A static member list does not show that a node has restarted.
 #[tokio::test(start_paused = true)]
 async fn position_in_an_earlier_store_starts_over() {
-    let mut cluster = Cluster::of(1).start().await;
-    cluster.resume_all_tasks();
+    let mut cluster = Cluster::of(1).discovery(Discovery::Static).start().await;
     fill(&cluster.groups[0], "k", 0..100).await;
     let (_, cursor) = page(&cluster.groups[0], 0, "", 50).await;
-    let group = cluster.restart(0, listed(&[0])).open_group("g", GroupConfig::default(), None).unwrap();
-    let keys = fill(&group, "k", 0..100).await;
-    assert_eq!(page(&group, cursor, "", 200).await, (keys, 0));
+    cluster.restart(0, &listed(&[0]));
+    let keys = fill(&cluster.groups[0], "k", 0..100).await;
+    assert_eq!(page(&cluster.groups[0], cursor, "", 200).await, (keys, 0));
 }
 
 #[tokio::test(start_paused = true)]
@@ -152,11 +147,12 @@ async fn owner_that_cannot_answer_fails_the_scan() {
             assert!(error.kind() == kind && error.message().contains(reason), "{error}");
         }
     };
-    let cluster = Cluster::of(3).joining(2).start().await;
+    let cluster = Cluster::of(3).joining(2).discovery(Discovery::Static).start().await;
     cluster.change_views(&[1], &cluster.members_with(&[]));
     assert_fails(&cluster, ErrorKind::OwnerUnreachable, "another member list").await;
     // Like an older version, this node rejects the request as invalid.
-    cluster.network.add("n1", Arc::new(EchoNode));
+    let unsupported = Refusal::Unsupported.error(ErrorKind::Invalid, "unknown call");
+    cluster.withhold(1, |call| matches!(call, ControlCall::Scan(_))).reject_with(unsupported);
     assert_fails(&cluster, ErrorKind::Invalid, "upgrade all nodes").await;
     cluster.block(1);
     assert_fails(&cluster, ErrorKind::OwnerUnreachable, "\"n1\"").await;
