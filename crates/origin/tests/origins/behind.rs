@@ -2,18 +2,20 @@
 
 use std::{sync::Arc, time::Duration};
 
+use futures_util::future::join_all;
 use larder_core::{
-    Change, Error, ErrorKind, Group, GroupConfig, Node, NodeConfig, Value, Version,
+    Change, Error, ErrorKind, Group, GroupConfig, Node, Value, Version,
     behind::{Record, RecordKey, Records},
     peer::Condition,
-    stats::Protocol,
     testing::{
         clock::TokioClock,
-        fake_peer::FakeNetwork,
         fake_store::{FakeStore, PutFault},
-        node::{members, node_config},
     },
     version::HybridTime,
+};
+use larder_harness::{
+    cluster::{Cluster, ClusterBuilder, Discovery, listed, wait_until},
+    network::number_of,
 };
 use larder_origin::{
     behind::{Behind, Retried, retry_dead_letter},
@@ -21,7 +23,7 @@ use larder_origin::{
     storage::fake::FakeDisk,
 };
 use larder_testkit::poll::poll_every;
-use tokio::task::JoinSet;
+use parking_lot::Mutex;
 
 use crate::loads::key;
 
@@ -30,64 +32,59 @@ pub(crate) const TIMEOUT: Duration = Duration::from_secs(20);
 /// The write delay. Short, because these tests run in real time.
 const DELAY: Duration = Duration::from_millis(5);
 
+/// The journal with which each node starts.
+type Journals = Arc<Mutex<Vec<Behind>>>;
+
 pub(crate) struct TestNode {
     pub(crate) behind: Behind,
-    node: Node,
     pub(crate) group: Group,
-    _tasks: JoinSet<()>,
+    /// Keeps the node running.
+    _cluster: Arc<Cluster>,
+}
+
+async fn open_journal(disk: &FakeDisk, config: JournalConfig) -> Behind {
+    Behind::from_journal(Journal::open(disk.clone(), config, TokioClock::new()).await.unwrap())
+}
+
+fn with_journals(journals: &Journals) -> ClusterBuilder {
+    let journals = journals.clone();
+    let count = journals.lock().len();
+    Cluster::of(count).configure(move |index, builder| builder.journal(journals.lock()[index].clone()))
+}
+
+fn writing_behind(journals: &Journals, origin: &FakeStore) -> ClusterBuilder {
+    let origin = Arc::new(origin.clone());
+    with_journals(journals)
+        .groups(move |node| node.open_group_behind("g", GroupConfig::default(), origin.clone(), origin.clone(), DELAY))
+}
+
+fn nodes_of(cluster: Cluster, journals: &Journals) -> Vec<TestNode> {
+    let cluster = Arc::new(cluster);
+    let node = |(behind, group)| TestNode { behind, group, _cluster: cluster.clone() };
+    journals.lock().clone().into_iter().zip(cluster.groups.clone()).map(node).collect()
 }
 
 async fn start(disk: &FakeDisk, origin: &FakeStore) -> TestNode {
-    start_member(&["a"], 0, 1, disk, JournalConfig::default(), &FakeNetwork::default(), origin).await
+    let journals = open_journals(std::slice::from_ref(disk), JournalConfig::default).await;
+    let cluster = writing_behind(&journals, origin).discovery(Discovery::Static).start().await;
+    nodes_of(cluster, &journals).remove(0)
 }
 
-/// Starts one member of the cluster `names` with the given incarnation number.
-async fn start_member(
-    names: &[&'static str],
-    index: usize,
-    run: u32,
-    disk: &FakeDisk,
-    journal: JournalConfig,
-    network: &FakeNetwork,
-    origin: &FakeStore,
-) -> TestNode {
-    let origin = Arc::new(origin.clone());
-    let open = |node: &Node| node.open_group_behind("g", GroupConfig::default(), origin.clone(), origin.clone(), DELAY);
-    start_with_group(names, index, run, disk, journal, network, open).await
+/// Starts three members, each with an origin of its own and the group that `open` gives it.
+pub(crate) async fn start_cluster<O: Send + Sync + 'static>(
+    origin: impl Fn() -> O,
+    open: impl Fn(&Node, Arc<O>) -> Result<Group, Error> + Send + Sync + 'static,
+) -> Vec<TestNode> {
+    let journals = open_journals(&[1; 3].map(FakeDisk::new), JournalConfig::default).await;
+    let origins = [(); 3].map(|()| Arc::new(origin()));
+    // These tests run in real time. A quorum would take seconds to form, and would lapse during their blocking calls.
+    let nodes = with_journals(&journals).without_quorum();
+    let nodes = nodes.groups(move |node| open(node, origins[number_of(node.name())].clone()));
+    nodes_of(nodes.start().await, &journals)
 }
 
-/// Starts three members, each with the group that `open` gives it.
-pub(crate) async fn start_cluster(open: impl Fn(&Node) -> Result<Group, Error>) -> Vec<TestNode> {
-    let (network, mut nodes) = (FakeNetwork::with_claims(), Vec::new());
-    for index in 0..3 {
-        let (disk, journal) = (FakeDisk::new(1), JournalConfig::default());
-        nodes.push(start_with_group(&["a", "b", "c"], index, 1, &disk, journal, &network, &open).await);
-    }
-    nodes
-}
-
-async fn start_with_group(
-    names: &[&'static str],
-    index: usize,
-    run: u32,
-    disk: &FakeDisk,
-    journal: JournalConfig,
-    network: &FakeNetwork,
-    open: impl Fn(&Node) -> Result<Group, Error>,
-) -> TestNode {
-    let journal = Journal::open(disk.clone(), journal, TokioClock::new()).await.unwrap();
-    let behind = Behind::from_journal(journal);
-    let (name, seed) = (names[index], 42 + index as u64);
-    let config = NodeConfig { incarnation: run, seed, ..node_config(name, network.for_new_node()) };
-    let node = Node::new(config, members(names)).unwrap();
-    // Unless the node is alone, peers may have taken over its slots.
-    node.set_records(Arc::new(behind.clone()), names.len() == 1).unwrap();
-    network.add(name, node.service(Protocol::Grpc));
-    let mut tasks = JoinSet::new();
-    tasks.spawn(node.clone().claim_slots());
-    tasks.spawn(node.clone().keep_records());
-    let group = open(&node).unwrap();
-    TestNode { behind, node, group, _tasks: tasks }
+async fn open_journals(disks: &[FakeDisk], config: fn() -> JournalConfig) -> Journals {
+    Arc::new(Mutex::new(join_all(disks.iter().map(|disk| open_journal(disk, config()))).await))
 }
 
 impl TestNode {
@@ -100,17 +97,13 @@ impl TestNode {
         value.map(|value| String::from_utf8(value.to_vec()).unwrap())
     }
 
-    async fn wait_until(&self, condition: impl Fn(&Self) -> bool) {
-        poll_every(Duration::from_millis(1), TIMEOUT, "the condition", async || condition(self)).await;
-    }
-
     async fn retry(&self, id: u64) -> Retried {
-        retry_dead_letter(self.behind.journal(), id, &self.node, TIMEOUT).await.unwrap()
+        retry_dead_letter(self.behind.journal(), id, self.group.node(), TIMEOUT).await.unwrap()
     }
+}
 
-    fn pending(&self) -> u64 {
-        self.group.record_stats().unwrap().pending
-    }
+fn pending(group: &Group) -> u64 {
+    group.record_stats().unwrap().pending
 }
 
 #[tokio::test]
@@ -120,7 +113,7 @@ async fn writes_are_flushed_and_pending_ones_resume_after_restart() {
     for number in 0..300 {
         running.put(&format!("k{number}"), "v").await;
     }
-    running.wait_until(|running| running.pending() == 0).await;
+    wait_until(TIMEOUT, || pending(&running.group) == 0).await;
     assert_eq!(origin.value(&key("k299")).as_deref(), Some(&b"v"[..]));
     origin.set_fault(&key("stuck"), Some(PutFault::Hang));
     running.put("stuck", "v").await;
@@ -128,7 +121,7 @@ async fn writes_are_flushed_and_pending_ones_resume_after_restart() {
     drop(running);
     origin.set_fault(&key("stuck"), None);
     let running = start(&disk, &origin).await;
-    running.wait_until(|running| running.pending() == 0).await;
+    wait_until(TIMEOUT, || pending(&running.group) == 0).await;
     assert_eq!(origin.value(&key("stuck")).as_deref(), Some(&b"v"[..]));
     running.behind.close().await;
 }
@@ -142,9 +135,9 @@ async fn refused_write_blocks_no_others_and_can_be_retried() {
         running.put(&format!("k{number}"), "v").await;
     }
     running.put("poison", "v").await;
-    running.wait_until(|running| running.pending() == 0).await;
+    wait_until(TIMEOUT, || pending(&running.group) == 0).await;
     // Dead-lettering updates the counter and drops the cached value.
-    running.wait_until(|running| running.group.stats().dead_letters.sum() == 1).await;
+    wait_until(TIMEOUT, || running.group.stats().dead_letters.sum() == 1).await;
     assert!(origin.value(&key("k99")).is_some());
     poll_every(Duration::from_millis(1), TIMEOUT, "dropping the value", async || {
         running.group.get("poison", TIMEOUT).await.unwrap().value.is_none()
@@ -154,7 +147,7 @@ async fn refused_write_blocks_no_others_and_can_be_retried() {
     let id = letters[0].id;
     origin.set_fault(&key("poison"), None);
     assert!(matches!(running.retry(id).await, Retried::Written(Some(_))));
-    running.wait_until(|running| running.pending() == 0).await;
+    wait_until(TIMEOUT, || pending(&running.group) == 0).await;
     assert_eq!(origin.value(&key("poison")).as_deref(), Some(&b"v"[..]));
     assert_eq!((running.retry(id).await, running.group.record_stats().unwrap().dead_letters), (Retried::Unknown, 0));
     running.behind.close().await;
@@ -166,12 +159,12 @@ async fn retried_dead_letter_does_not_overwrite_a_newer_write() {
     let running = start(&disk, &origin).await;
     origin.set_fault(&key("k"), Some(PutFault::Reject));
     running.put("k", "refused").await;
-    running.wait_until(|running| running.pending() == 0).await;
+    wait_until(TIMEOUT, || pending(&running.group) == 0).await;
     origin.set_fault(&key("k"), None);
     running.put("k", "later").await;
     let id = running.behind.journal().dead_letters(0, 10).await.unwrap()[0].id;
     assert!(matches!(running.retry(id).await, Retried::Overtaken(_)), "before the later one is flushed");
-    running.wait_until(|running| running.pending() == 0).await;
+    wait_until(TIMEOUT, || pending(&running.group) == 0).await;
     assert!(matches!(running.retry(id).await, Retried::Overtaken(_)), "after the later one is flushed");
     assert_eq!(origin.value(&key("k")).as_deref(), Some(&b"later"[..]));
     running.behind.close().await;
@@ -190,19 +183,24 @@ async fn failed_disk_rejects_writes_but_serves_acknowledged_ones() {
     assert_eq!(running.group.get("k", TIMEOUT).await.unwrap().value, Some("v".into()));
 }
 
-const PAIR: [&str; 2] = ["a", "b"];
-
 /// Returns a configuration that fits about sixty writes.
 fn small_journal() -> JournalConfig {
     JournalConfig { bytes_max: 20_000, ..JournalConfig::default() }
 }
 
+/// Fails a disk and stops its flusher, which would otherwise outlive its node's crash.
+async fn kill(disk: &FakeDisk, behind: &Behind) {
+    disk.kill();
+    behind.close().await;
+}
+
 /// Writes `keys` until the journals are full. Returns the number accepted.
-async fn fill(running: &TestNode, keys: &[String]) -> usize {
+async fn fill(group: &Group, keys: &[String]) -> usize {
+    let put = |key| group.put(key, Value::from("v"), None, Condition::Always, TIMEOUT);
     // The first put waits until the nodes have recovered each other's records.
-    running.put(&keys[0], "v").await;
+    put(&keys[0]).await.unwrap();
     for (number, key) in keys.iter().enumerate().skip(1) {
-        if running.group.put(key.as_str(), Value::from("v"), None, Condition::Always, TIMEOUT).await.is_err() {
+        if put(key).await.is_err() {
             assert!(number > 20, "{number} writes");
             return number;
         }
@@ -215,18 +213,17 @@ async fn cluster_restarts_with_full_journals_and_flushes_everything() {
     let (disks, origin) = ([FakeDisk::new(1), FakeDisk::new(2)], FakeStore::new(100));
     let keys: Vec<String> = (0..100).map(|number| format!("k{number}")).collect();
     keys.iter().for_each(|name| origin.set_fault(&key(name), Some(PutFault::Full)));
-    let start_both = async |incarnation| {
-        let network = FakeNetwork::with_claims();
-        let a = start_member(&PAIR, 0, incarnation, &disks[0], small_journal(), &network, &origin).await;
-        [a, start_member(&PAIR, 1, incarnation, &disks[1], small_journal(), &network, &origin).await]
+    let start_both = async || {
+        let journals = open_journals(&disks, small_journal).await;
+        nodes_of(writing_behind(&journals, &origin).start().await, &journals)
     };
-    let nodes = start_both(1).await;
-    let written = fill(&nodes[0], &keys).await;
-    disks.iter().for_each(FakeDisk::kill);
+    let nodes = start_both().await;
+    let written = fill(&nodes[0].group, &keys).await;
+    join_all(disks.iter().zip(&nodes).map(|(disk, node)| kill(disk, &node.behind))).await;
     drop(nodes);
     keys.iter().for_each(|name| origin.set_fault(&key(name), None));
-    for node in start_both(2).await {
-        node.wait_until(|node| node.pending() == 0 && node.group.record_stats().unwrap().copies == 0).await;
+    for node in start_both().await {
+        wait_until(TIMEOUT, || pending(&node.group) == 0 && node.group.record_stats().unwrap().copies == 0).await;
     }
     for name in &keys[..written] {
         assert_eq!(origin.value(&key(name)).as_deref(), Some(&b"v"[..]), "{name}");
@@ -237,32 +234,35 @@ async fn cluster_restarts_with_full_journals_and_flushes_everything() {
 /// hand over.
 #[tokio::test]
 async fn rejoining_node_with_a_full_journal_accepts_new_records() {
-    let (disks, origin, network) =
-        ([FakeDisk::new(1), FakeDisk::new(2)], FakeStore::new(100), FakeNetwork::with_claims());
-    let a = start_member(&PAIR, 0, 1, &disks[0], small_journal(), &network, &origin).await;
-    let b = start_member(&PAIR, 1, 1, &disks[1], small_journal(), &network, &origin).await;
-    let is_owned_by_b = |name: &String| a.node.place("g", name.as_bytes()).owner.as_deref() == Some("b");
-    let keys: Vec<String> = (0..).map(|number| format!("k{number}")).filter(is_owned_by_b).take(120).collect();
+    let disks = [1, 2].map(FakeDisk::new);
+    let origin = FakeStore::new(100);
+    let journals = open_journals(&disks, small_journal).await;
+    // The peer serves alone, so that it has all the new records.
+    let mut cluster = writing_behind(&journals, &origin).without_quorum().start().await;
+    let is_owned_by_1 = |name: &String| cluster.owner(name) == 1;
+    let keys: Vec<String> = (0..).map(|number| format!("k{number}")).filter(is_owned_by_1).take(120).collect();
     keys.iter().for_each(|name| origin.set_fault(&key(name), Some(PutFault::Full)));
-    let written = fill(&b, &keys).await;
-    disks[1].kill();
-    network.remove("b");
-    drop(b);
-    a.node.change_view(members(&["a"])).unwrap();
+    let written = fill(&cluster.groups[1], &keys).await;
+    cluster.crash(1);
+    let journal = journals.lock()[1].clone();
+    kill(&disks[1], &journal).await;
+    cluster.unlist(1);
     keys[..written].iter().for_each(|name| origin.set_fault(&key(name), None));
-    // Check the origin too: `pending` is also zero before node a takes over the records.
+    // Check the origin too: `pending` is also zero before node 0 takes over the records.
     let is_flushed = |name: &String| origin.value(&key(name)).is_some();
-    a.wait_until(|a| keys[..written].iter().all(is_flushed) && a.pending() == 0).await;
+    wait_until(TIMEOUT, || keys[..written].iter().all(is_flushed) && pending(&cluster.groups[0]) == 0).await;
     let (new, last) = (&keys[written..written + 9], &keys[written + 9]);
     for key in new {
-        a.put(key, "new").await;
+        cluster.put(0, key, "new").await.unwrap();
     }
 
-    let b = start_member(&PAIR, 1, 2, &disks[1], small_journal(), &network, &origin).await;
-    a.node.change_view(members(&PAIR)).unwrap();
-    b.put(last, "last").await;
+    let reopened = open_journal(&disks[1], small_journal()).await;
+    journals.lock()[1] = reopened;
+    cluster.restart(1, &listed(&[0, 1]));
+    cluster.set_states(&[]);
+    cluster.groups[1].put(last, "last".into(), None, Condition::Always, TIMEOUT).await.unwrap();
     keys.iter().for_each(|name| origin.set_fault(&key(name), None));
-    b.wait_until(|b| b.pending() == 0).await;
+    wait_until(TIMEOUT, || pending(&cluster.groups[1]) == 0).await;
     for name in new {
         assert_eq!(origin.value(&key(name)).as_deref(), Some(&b"new"[..]), "{name}");
     }

@@ -33,8 +33,7 @@ const UUIDS: [&str; 3] = [
 
 /// Starts a cluster that writes behind with `delay`, or else through. Each node has an origin of its own.
 pub(crate) async fn start<O: Loader + Store>(delay: Option<Duration>, origin: impl Fn() -> O) -> Vec<TestNode> {
-    start_cluster(|node| {
-        let origin = Arc::new(origin());
+    start_cluster(origin, move |node, origin| {
         let config = GroupConfig { never_expires: true, negative_ttl: NEVER, ..GroupConfig::default() };
         match delay {
             Some(delay) => node.open_group_behind("g", config, origin.clone(), origin, delay),
@@ -429,8 +428,9 @@ async fn key_with_unknown_spellings_is_cached_without_a_feed_or_with_one_spellin
     let config = PostgresConfig::new(server.url(), SELECT);
     for (listens, has_one_spelling, is_cached) in [(false, false, true), (true, false, false), (true, true, true)] {
         let settings = GroupConfig { has_one_spelling, negative_ttl: NEVER, ..GroupConfig::default() };
-        let origin = Arc::new(PostgresOrigin::new(config.clone()).unwrap());
-        let nodes = start_cluster(|node| node.open_group("g", settings.clone(), Some(origin.clone()))).await;
+        let origin = || PostgresOrigin::new(config.clone()).unwrap();
+        let nodes =
+            start_cluster(origin, move |node, origin| node.open_group("g", settings.clone(), Some(origin))).await;
         let feeds = nodes.iter().filter(|_| listens).map(|node| node.group.clone().follow_feed(Arc::new(SilentFeed)));
         let mut feeds = Vec::from_iter(feeds.map(Box::pin));
         assert!(feeds.iter_mut().all(|feed| feed.now_or_never().is_none()));
@@ -452,7 +452,7 @@ impl ChangeFeed for SilentFeed {
 
 /// The origin has a row for the key `PART:1`, with the value `old`. `run` executes SQL.
 async fn assert_tag_covers_its_part_in_any_spelling<O: Loader>(origin: impl Fn() -> O, part: &str, run: impl Fn(&str)) {
-    let nodes = start_cluster(|node| node.open_group("g", GroupConfig::default(), Some(Arc::new(origin())))).await;
+    let nodes = start_cluster(origin, |node, origin| node.open_group("g", GroupConfig::default(), Some(origin))).await;
     let name = format!("{part}:1");
     assert_all_read(&nodes, &[&name], Some("old")).await;
     run("UPDATE t SET v = 'new'");

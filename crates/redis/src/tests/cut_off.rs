@@ -25,14 +25,8 @@ async fn ask(client: &mut TcpStream, request: &str) -> String {
 
 #[tokio::test]
 async fn node_turns_its_clients_away_while_it_lacks_a_quorum_but_not_for_a_short_lapse() {
-    let network = FakeNetwork::with_claims();
-    let names = ["a", "b"];
-    let [node, peer] = names.map(|name| {
-        let node = Node::with_min_members(node_config(name, network.for_new_node()), members(&names), 2).unwrap();
-        network.add(name, node.service(Protocol::Grpc));
-        tokio::spawn(node.clone().claim_slots());
-        node
-    });
+    let cluster = Cluster::of(2).start().await;
+    let node = &cluster.nodes[0];
     skip_seconds(10).await;
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
@@ -45,21 +39,21 @@ async fn node_turns_its_clients_away_while_it_lacks_a_quorum_but_not_for_a_short
         let mut in_transaction = TcpStream::connect(address).await.unwrap();
         assert_eq!(ask(&mut in_transaction, "MULTI\n").await, "+OK");
 
-        network.remove("b");
+        cluster.block(1);
         skip_seconds(3).await;
         node.check_quorum().unwrap_err();
-        network.add("b", peer.service(Protocol::Grpc));
+        cluster.reconnect(1);
         skip_seconds(10).await;
         assert_eq!(ask(&mut idle, "PING\n").await, "+PONG");
 
-        network.remove("b");
+        cluster.block(1);
         skip_seconds(8).await;
         assert_eq!(shared.counters.connections.load(Relaxed), 0);
         assert_eq!(ask(&mut idle, "").await, "");
         let refusal = ask(&mut TcpStream::connect(address).await.unwrap(), "PING\n").await;
         assert!(refusal.starts_with("-ERR no-authority") && refusal.contains("min_members"), "{refusal}");
 
-        network.add("b", peer.service(Protocol::Grpc));
+        cluster.reconnect(1);
         skip_seconds(10).await;
     }
 }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
 
-use super::{Cluster, TestClient};
+use super::{Ports, TestClient};
 use crate::cluster::PortMode;
 
 async fn ticket_for(client: &mut TestClient, key: &str) -> String {
@@ -20,9 +20,9 @@ async fn fill(client: &mut TestClient, key: &str, value: &str) {
 
 #[tokio::test(start_paused = true)]
 async fn one_caller_gets_the_ticket_and_the_others_are_not_held_up() {
-    let cluster = Cluster::new().await;
+    let ports = Ports::new().await;
     for mode in [PortMode::Standalone, PortMode::Cluster] {
-        let mut clients = [0, 1, 2].map(|node| cluster.connect_to(node, mode, std::future::pending()));
+        let mut clients = [0, 1, 2].map(|node| ports.connect_to(node, mode, std::future::pending()));
         for holder in 0..3 {
             let ticket = ticket_for(&mut clients[holder], "k").await;
             for client in &mut clients {
@@ -40,10 +40,10 @@ async fn one_caller_gets_the_ticket_and_the_others_are_not_held_up() {
 
 #[tokio::test(start_paused = true)]
 async fn change_during_a_load_refuses_its_value_and_its_not_found() {
-    let cluster = Cluster::new().await;
+    let ports = Ports::new().await;
     let changes = ["LARDER.INVALIDATE KEY k", "LARDER.INVALIDATE TAG t", "DEL k", "FLUSHDB", "FLUSHALL"];
     for (node, db) in [(0, 0), (1, 0), (2, 0), (0, 1), (1, 5), (2, 5)] {
-        let (mut holder, mut writer) = (cluster.connect(node), cluster.connect((node + 1) % 3));
+        let (mut holder, mut writer) = (ports.connect(node), ports.connect((node + 1) % 3));
         for client in [&mut holder, &mut writer] {
             client.ask(&format!("SELECT {db}")).await;
         }
@@ -59,9 +59,9 @@ async fn change_during_a_load_refuses_its_value_and_its_not_found() {
 
 #[tokio::test(start_paused = true)]
 async fn not_found_is_cached_until_its_key_or_a_tag_is_invalidated() {
-    let cluster = Cluster::new().await;
+    let ports = Ports::new().await;
     for node in 0..3 {
-        let mut client = cluster.connect(node);
+        let mut client = ports.connect(node);
         for change in ["LARDER.INVALIDATE KEY k", "LARDER.INVALIDATE TAG t", "DEL k", "FLUSHDB"] {
             let ticket = ticket_for(&mut client, "k").await;
             assert_eq!(
@@ -69,17 +69,17 @@ async fn not_found_is_cached_until_its_key_or_a_tag_is_invalidated() {
                 "1; nil",
                 "{change}"
             );
-            cluster.connect((node + 1) % 3).ask(change).await;
+            ports.connect((node + 1) % 3).ask(change).await;
         }
     }
-    ticket_for(&mut cluster.connect(0), "k").await;
+    ticket_for(&mut ports.connect(0), "k").await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn next_caller_gets_the_ticket_after_a_failure_or_its_time() {
-    let cluster = Cluster::new().await;
+    let ports = Ports::new().await;
     for node in 0..3 {
-        let mut client = cluster.connect(node);
+        let mut client = ports.connect(node);
         let ticket = ticket_for(&mut client, "k").await;
         assert_eq!(client.ask(&format!("LARDER.ABANDON k {ticket}")).await, "OK");
         let ticket = ticket_for(&mut client, "k").await;
@@ -91,16 +91,16 @@ async fn next_caller_gets_the_ticket_after_a_failure_or_its_time() {
 
 #[tokio::test(start_paused = true)]
 async fn tag_covers_the_selected_database_and_the_prefixed_groups() {
-    let cluster = Cluster::new().await;
-    let mut client = cluster.connect(0);
+    let ports = Ports::new().await;
+    let mut client = ports.connect(0);
     for db in [0, 1, 5, 6] {
         client.ask(&format!("SELECT {db}")).await;
         fill(&mut client, "tagged", "v TAG t TAG u").await;
         fill(&mut client, "other", "v TAG u").await;
     }
     assert_eq!(client.ask("LARDER.FETCH reports:1 1000").await, "nil");
-    cluster.table.set("1", "new");
-    assert_eq!(cluster.connect(1).ask("SELECT 5; LARDER.INVALIDATE TAG t").await, "OK; OK");
+    ports.cluster.table.set("1", "new");
+    assert_eq!(ports.connect(1).ask("SELECT 5; LARDER.INVALIDATE TAG t").await, "OK; OK");
     for (db, values) in [(0, "[v v]"), (1, "[v v]"), (5, "[nil v]"), (6, "[v v]")] {
         assert_eq!(client.ask(&format!("SELECT {db}; MGET tagged other")).await, format!("OK; {values}"));
     }
@@ -109,8 +109,8 @@ async fn tag_covers_the_selected_database_and_the_prefixed_groups() {
 
 #[tokio::test(start_paused = true)]
 async fn fetches_of_a_pipeline_run_together_and_in_order_with_other_commands() {
-    let cluster = Cluster::new().await;
-    let mut client = cluster.connect(0);
+    let ports = Ports::new().await;
+    let mut client = ports.connect(0);
     let pipeline = "SET k a; LARDER.FETCH k 1; SET k b; LARDER.FETCH k 1; DEL k";
     assert_eq!(client.ask(pipeline).await, "OK; a; OK; b; 1");
     let (start, fetches) = (Instant::now(), Vec::from_iter((0..100).map(|key| format!("LARDER.FETCH {key} 1000"))));
@@ -120,8 +120,8 @@ async fn fetches_of_a_pipeline_run_together_and_in_order_with_other_commands() {
 
 #[tokio::test(start_paused = true)]
 async fn malformed_fill_commands_say_what_is_wrong() {
-    let cluster = Cluster::new().await;
-    let mut client = cluster.connect(0);
+    let ports = Ports::new().await;
+    let mut client = ports.connect(0);
     client.ask("HSET h f v").await;
     for (command, reason) in [
         ("LARDER.FETCH k 0", "from 1 to 60000 ms"),
@@ -140,8 +140,8 @@ async fn malformed_fill_commands_say_what_is_wrong() {
 
 #[tokio::test(start_paused = true)]
 async fn flush_on_the_cluster_port_cancels_tickets_and_forgets_not_found() {
-    let cluster = Cluster::with_cluster_ports(&[0, 1, 2]).await;
-    let mut clients = [0, 1, 2].map(|node| cluster.connect_to(node, PortMode::Cluster, std::future::pending()));
+    let ports = Ports::with_cluster_ports(&[0, 1, 2]).await;
+    let mut clients = [0, 1, 2].map(|node| ports.connect_to(node, PortMode::Cluster, std::future::pending()));
     let (open, used) = (ticket_for(&mut clients[0], "a").await, ticket_for(&mut clients[0], "b").await);
     assert_eq!(clients[0].ask(&format!("LARDER.NOTFOUND b {used}")).await, "1");
     for client in &mut clients {
@@ -153,7 +153,8 @@ async fn flush_on_the_cluster_port_cancels_tickets_and_forgets_not_found() {
 
 #[tokio::test(start_paused = true)]
 async fn huge_value_gives_its_ticket_back() {
-    let mut client = Cluster::new().await.connect(0);
+    let ports = Ports::new().await;
+    let mut client = ports.connect(0);
     let (ticket, value) = (ticket_for(&mut client, "k").await, "x".repeat(9 << 20));
     let words = ["LARDER.FILL", "k", &ticket, &value].map(|word| format!("${}\r\n{word}\r\n", word.len()));
     client.send(&format!("*4\r\n{}", words.concat())).await;
@@ -163,16 +164,16 @@ async fn huge_value_gives_its_ticket_back() {
 
 #[tokio::test(start_paused = true)]
 async fn flush_cancels_tickets_although_a_node_was_silent_at_first() {
-    let cluster = Cluster::new().await;
-    let (mut holder, mut flusher, mut fills) = (cluster.connect(1), cluster.connect(0), Vec::new());
+    let ports = Ports::new().await;
+    let (mut holder, mut flusher, mut fills) = (ports.connect(1), ports.connect(0), Vec::new());
     holder.ask("SELECT 5").await;
     for key in 0..20 {
         fills.push(format!("LARDER.FILL {key} {} old", ticket_for(&mut holder, &key.to_string()).await));
     }
-    cluster.network.hold("n2");
+    ports.cluster.hold(2);
     let resume = async {
         sleep(Duration::from_millis(1_500)).await;
-        cluster.network.release("n2");
+        ports.cluster.release(2);
     };
     assert_eq!(tokio::join!(flusher.ask("SELECT 5; FLUSHDB"), resume).0, "OK; OK");
     assert_eq!(holder.ask(&fills.join("; ")).await, ["0"; 20].join("; "));

@@ -17,86 +17,97 @@ mod scripts;
 
 use std::{future::pending, sync::Arc, time::Duration};
 
-use larder_core::{
-    Group, GroupConfig, Node,
-    stats::Protocol,
-    testing::{
-        fake_peer::FakeNetwork,
-        node::{members, node_config},
-        table::FakeTable,
-    },
+use larder_core::{Group, GroupConfig, MemberState, testing::table::FakeTable};
+use larder_harness::{
+    cluster::{Cluster, ClusterBuilder, key_where},
+    network::number_of,
 };
 use larder_peer::security::{RemoteEnd, Security};
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader, DuplexStream, duplex};
 
 use crate::{RedisConfig, RedisServer, cluster::PortMode, connection::Connection, session::Login};
 
-/// Has 16 databases in two groups, and the prefixes `users` (write-through) and `reports` (read-only) on one table.
-struct Cluster {
-    servers: [RedisServer; 3],
-    network: FakeNetwork,
-    table: Arc<FakeTable>,
-    claims: Vec<tokio::task::JoinHandle<()>>,
+const LATENCY: Duration = Duration::from_millis(1);
+
+/// Long enough for the first writes not to wait for the leases of an earlier run (C4).
+const WARM_UP_TIME: Duration = Duration::from_secs(3);
+
+/// Returns the settings of a database with one owner and two copies.
+fn unsharded() -> GroupConfig {
+    GroupConfig { is_unsharded: true, keeps_copies: true, ..GroupConfig::default() }
 }
 
-impl Cluster {
+/// The Redis port of each node. It has 16 databases in two groups, and the prefixes `users` (write-through) and
+/// `reports` (read-only) on the cluster's table.
+struct Ports {
+    cluster: Cluster,
+    servers: Vec<RedisServer>,
+}
+
+impl Ports {
     async fn new() -> Self {
-        Self::with(Duration::from_millis(1), RedisConfig::default().buffered_bytes_max).await
+        Self::with_db0(GroupConfig::default()).await
     }
 
     /// Paused time stands still while a sweep has a thread, so a test of one needs a network without latency.
     async fn with(latency: Duration, buffered_bytes_max: usize) -> Self {
-        Self::start(latency, buffered_bytes_max, &GroupConfig::default()).await
+        let config = RedisConfig { buffered_bytes_max, ..RedisConfig::default() };
+        Self::on(Cluster::of(3).latency(latency), GroupConfig::default(), config).await
     }
 
-    /// Database 0 has one owner and two copies.
     async fn unsharded() -> Self {
-        let settings = GroupConfig { is_unsharded: true, keeps_copies: true, ..GroupConfig::default() };
-        Self::start(Duration::from_millis(1), RedisConfig::default().buffered_bytes_max, &settings).await
+        Self::with_db0(unsharded()).await
     }
 
-    async fn start(latency: Duration, buffered_bytes_max: usize, db0: &GroupConfig) -> Self {
-        let (names, table) = (["n0", "n1", "n2"], Arc::new(FakeTable::new()));
-        let network = FakeNetwork::with_claims();
-        let network = if latency.is_zero() { network } else { network.with_latency(latency) };
-        let mut claims = Vec::new();
-        let servers = names.map(|name| {
-            let node = Node::new(node_config(name, network.for_new_node()), members(&names)).unwrap();
-            node.open_group("db0", db0.clone(), None).unwrap();
-            node.open_group("db1", GroupConfig::default(), None).unwrap();
-            node.open_group("reports", GroupConfig::default(), Some(table.clone())).unwrap();
+    async fn with_db0(db0: GroupConfig) -> Self {
+        Self::on(Cluster::of(3).latency(LATENCY), db0, RedisConfig::default()).await
+    }
+
+    /// An owner that is down keeps its keys, which a quorum would take over.
+    async fn without_quorum(db0: GroupConfig) -> Self {
+        Self::on(Cluster::of(3).latency(LATENCY).without_quorum(), db0, RedisConfig::default()).await
+    }
+
+    async fn on(nodes: ClusterBuilder, db0: GroupConfig, config: RedisConfig) -> Self {
+        let table = Arc::new(FakeTable::new());
+        let nodes = nodes.table(&table).groups(move |node| {
+            node.open_group("db1", GroupConfig::default(), None)?;
+            node.open_group("reports", GroupConfig::default(), Some(table.clone()))?;
             let lasting = GroupConfig { never_expires: true, ..GroupConfig::default() };
-            node.open_group_through("users", lasting, table.clone(), table.clone()).unwrap();
-            network.add(name, node.service(Protocol::Grpc));
-            claims.push(tokio::spawn(node.clone().claim_slots()));
-            let (groups, prefixes) = (vec!["db0".into(), "db1".into()], vec!["users".into(), "reports".into()]);
-            RedisServer::new(
-                node,
-                RedisConfig { groups, prefixes, databases: 16, buffered_bytes_max, ..RedisConfig::default() },
-            )
+            node.open_group_through("users", lasting, table.clone(), table.clone())?;
+            node.open_group("db0", db0.clone(), None)
         });
-        tokio::time::sleep(Duration::from_secs(10)).await;
-        Self { servers, network, table, claims }
+        let cluster = nodes.start().await;
+        let groups = vec!["db0".into(), "db1".into()];
+        let prefixes = vec!["users".into(), "reports".into()];
+        let config = RedisConfig { groups, prefixes, databases: 16, ..config };
+        let servers = cluster.nodes.iter().map(|node| RedisServer::new(node.clone(), config.clone())).collect();
+        tokio::time::sleep(WARM_UP_TIME).await;
+        Self { cluster, servers }
     }
 
-    fn db0(&self, node: usize) -> Group {
-        self.servers[node].0.node.group("db0").unwrap()
+    fn db0(&self, node: usize) -> &Group {
+        &self.cluster.groups[node]
+    }
+
+    /// Returns the owner of a key of database 0.
+    fn owner(&self, key: &str) -> usize {
+        number_of(&self.cluster.nodes[0].place("db0", key.as_bytes()).owner.unwrap())
+    }
+
+    fn key_owned_by(&self, owner: usize) -> String {
+        key_where(|key| self.owner(key) == owner)
     }
 
     /// Returns the owner of an unsharded database 0, and another node.
     fn owner_and_other(&self) -> (usize, usize) {
-        let owner = self.servers[0].0.node.place("db0", b"any").owner.unwrap()[1..].parse().unwrap();
+        let owner = self.owner("any");
         (owner, (owner + 1) % 3)
     }
 
-    fn crash(&self, index: usize) {
-        let node = &self.servers[index].0.node;
-        self.network.kill(node.name());
-        self.claims[index].abort();
-        node.close_groups(&["db0".into()]).unwrap();
-        let others = Vec::from_iter(self.servers.iter().map(|it| &it.0.node).filter(|it| it.name() != node.name()));
-        let view = members(&Vec::from_iter(others.iter().map(|it| &**it.name())));
-        others.iter().for_each(|other| other.change_view(view.clone()).unwrap());
+    fn crash_and_unlist(&self, node: usize) {
+        self.cluster.crash(node);
+        self.cluster.unlist(node);
     }
 
     fn connect(&self, node: usize) -> TestClient {

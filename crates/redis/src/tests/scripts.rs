@@ -4,33 +4,33 @@ use super::*;
 
 #[tokio::test(start_paused = true)]
 async fn a_script_that_one_node_has_loaded_runs_at_all() {
-    let cluster = Cluster::new().await;
-    let digest = cluster.connect(0).ask("SCRIPT LOAD 'return 7'").await;
-    assert!(cluster.servers.iter().all(|server| server.0.scripts.by_digest(digest.as_bytes()).is_some()));
-    assert_eq!(cluster.connect(2).ask(&format!("EVALSHA {digest} 1 a; DBSIZE; SCRIPT FLUSH")).await, "7; 0; OK");
+    let ports = Ports::new().await;
+    let digest = ports.connect(0).ask("SCRIPT LOAD 'return 7'").await;
+    assert!(ports.servers.iter().all(|server| server.0.scripts.by_digest(digest.as_bytes()).is_some()));
+    assert_eq!(ports.connect(2).ask(&format!("EVALSHA {digest} 1 a; DBSIZE; SCRIPT FLUSH")).await, "7; 0; OK");
     for node in 0..3 {
-        assert_eq!(cluster.connect(node).ask(&format!("SCRIPT EXISTS {digest}")).await, "[0]");
+        assert_eq!(ports.connect(node).ask(&format!("SCRIPT EXISTS {digest}")).await, "[0]");
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_script_outlasts_the_restart_of_every_node() {
-    let mut cluster = Cluster::new().await;
-    let digest = cluster.connect(0).ask("SCRIPT LOAD 'return 7'").await;
+    let mut ports = Ports::new().await;
+    let digest = ports.connect(0).ask("SCRIPT LOAD 'return 7'").await;
     let restart = |server: &mut RedisServer| *server = RedisServer::new(server.0.node.clone(), server.0.config.clone());
-    for server in &mut cluster.servers {
+    for server in &mut ports.servers {
         restart(server);
         server.0.fetch_scripts().await;
     }
     // These two have yet to fetch it.
-    cluster.servers[..2].iter_mut().for_each(restart);
-    assert_eq!(cluster.connect(0).ask(&format!("EVALSHA {digest} 0")).await, "7");
+    ports.servers[..2].iter_mut().for_each(restart);
+    assert_eq!(ports.connect(0).ask(&format!("EVALSHA {digest} 0")).await, "7");
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_script_in_use_outlasts_many_others() {
-    let cluster = Cluster::new().await;
-    let mut client = cluster.connect(0);
+    let ports = Ports::new().await;
+    let mut client = ports.connect(0);
     let digest = client.ask("SCRIPT LOAD 'return 7'").await;
     for round in 0..4 {
         client.ask(&numbered(&format!("EVAL 'return {round} + #' 0"), 300, "; ")).await;
@@ -44,22 +44,22 @@ const FLUSH: &str = "for n = 1, #KEYS do redis.call('DEL', KEYS[n]) \
 
 #[tokio::test(start_paused = true)]
 async fn a_script_that_only_removes_needs_neither_a_hash_tag_nor_declared_keys() {
-    let cluster = Cluster::new().await;
+    let ports = Ports::new().await;
     for (node, count) in [(0, 1), (1, 1), (2, 1_000)] {
-        let mut client = cluster.connect(node);
+        let mut client = ports.connect(node);
         let [keys, values, members] = ["app-#", "app-# v", "0 #"].map(|text| numbered(text, count, " "));
         client.ask(&format!("SELECT 1; MSET {values}; ZADD red {members}; ZADD blue 0 kept {members}")).await;
         let earlier = r#"EVAL "return redis.call('get', KEYS[1])" 1 app-0"#;
         let pipeline = format!("{earlier}; EVAL \"{FLUSH}\" {count} {keys} red blue; KEYS *; ZRANGE blue 0 -1");
         assert_eq!(client.ask(&pipeline).await, "v; nil; [blue]; [kept]");
-        assert_eq!(cluster.servers[node].stats().unsupported, []);
+        assert_eq!(ports.servers[node].stats().unsupported, []);
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_script_whose_removals_depend_on_the_data_is_refused_before_it_removes_anything() {
-    let cluster = Cluster::new().await;
-    let mut client = cluster.connect(0);
+    let ports = Ports::new().await;
+    let mut client = ports.connect(0);
     client.ask("MSET a 1 b 1").await;
     for script in [
         "if redis.call('get', KEYS[1]) == '1' then redis.call('del', unpack(KEYS)) end",
@@ -75,36 +75,33 @@ async fn a_script_whose_removals_depend_on_the_data_is_refused_before_it_removes
 
 #[tokio::test(start_paused = true)]
 async fn an_index_still_lists_a_key_that_a_flush_could_not_delete() {
-    let cluster = Cluster::new().await;
-    let [key, index] = ["n1", "n0"].map(|owner| key_at(&cluster, owner));
-    let mut client = cluster.connect(0);
+    let ports = Ports::new().await;
+    let [key, index] = [1, 0].map(|owner| ports.key_owned_by(owner));
+    let mut client = ports.connect(0);
     client.ask(&format!("SET {key} v; ZADD {index} 0 {key}")).await;
-    cluster.network.hold("n1");
+    ports.cluster.hold(1);
     client.assert_fails(&format!("EVAL \"{FLUSH}\" 1 {key} {index}"), "ERR").await;
     assert_eq!(client.ask(&format!("ZCARD {index}")).await, "1");
 }
 
-fn key_at(cluster: &Cluster, owner: &str) -> String {
-    let is_owned =
-        |key: &String| cluster.servers[0].0.node.place("db0", key.as_bytes()).owner.as_deref() == Some(owner);
-    (0..).map(|number| format!("k{number}")).find(is_owned).unwrap()
-}
-
 #[tokio::test(start_paused = true)]
 async fn a_script_that_exceeds_a_limit_changes_nothing() {
-    let cluster = Cluster::new().await;
-    let mut client = cluster.connect(0);
+    let ports = Ports::new().await;
+    let mut client = ports.connect(0);
+    // A library is slow to use up all instructions, so this leaves it only a few.
+    let most = "for i = 1, 4.8e6 do end local t = {} for i = 1, 2e4 do t[i] = -i end";
+    assert_eq!(client.ask(&format!("EVAL \"{most}\" 0")).await, "nil");
     for (script, limit) in [
         ("while true do end", "instructions"),
         ("while true do pcall(function() while true do end end) end", "instructions"),
         ("while true do xpcall(function() while true do end end, tostring) end", "instructions"),
-        ("pcall(string.find, string.rep('a', 300), string.rep('a*', 30) .. 'b')", "instructions"),
-        ("local t = {} for i = 1, 2e5 do t[i] = -i end table.sort(t)", "instructions"),
+        (&format!("{most} pcall(string.find, string.rep('a', 300), string.rep('a*', 30) .. 'b')"), "instructions"),
+        (&format!("{most} table.sort(t)"), "instructions"),
         ("pcall(string.gsub, string.rep('a', 1e3), '.', {a = string.rep('x', 1e6)})", "MiB"),
         ("local t = string.rep('x', 1e5) for i = 1, 40 do t = {t, t} end pcall(cjson.encode, t)", "MiB"),
         ("pcall(cjson.encode, string.char(1):rep(1e4):rep(2e3))", "MiB"),
         ("pcall(function() local s = 'x' while true do s = s .. s end end)", "MiB"),
-        ("local t = {} for i = 1, 1e5 do t[i] = true end for i = 1, 60 do cjson.encode(t) end", "instructions"),
+        (&format!("{most} for i = 1, 60 do cjson.encode(t) end"), "instructions"),
         ("local s = ('x'):rep(1e6):rep(20) pcall(cjson.decode, '[' .. ('[[]],'):rep(1e6) .. '1]')", "MiB"),
         ("local t = string.rep('x', 1e5) for i = 1, 15 do t = {t, t} end pcall(cmsgpack.pack, t)", "MiB"),
         ("local s = 'x' while true do s = s .. s end", "MiB"),
@@ -117,15 +114,15 @@ async fn a_script_that_exceeds_a_limit_changes_nothing() {
 
 #[tokio::test(start_paused = true)]
 async fn a_reply_with_a_hole_has_the_length_that_it_has_in_redis() {
-    let cluster = Cluster::new().await;
+    let ports = Ports::new().await;
     let script = "redis.setresp(3) return #redis.call('hmget', KEYS[1], 'a', 'b', 'c')";
-    assert_eq!(cluster.connect(0).ask(&format!("HSET h a 1 c 3; EVAL \"{script}\" 1 h")).await, "2; 1");
+    assert_eq!(ports.connect(0).ask(&format!("HSET h a 1 c 3; EVAL \"{script}\" 1 h")).await, "2; 1");
 }
 
 #[tokio::test(start_paused = true)]
 async fn no_script_affects_the_next() {
-    let cluster = Cluster::new().await;
-    let mut client = cluster.connect(0);
+    let ports = Ports::new().await;
+    let mut client = ports.connect(0);
     let probe = "EVAL \"return {type(string.left), type(('').left), type(math[1]), type(cjson.null), type(redis.call), \
                  #KEYS, #ARGV, type(redis.call('get', KEYS[1])), type(table.left), type(bit.left)}\" 1 a";
     for script in [
@@ -152,8 +149,8 @@ async fn no_script_affects_the_next() {
 
 #[tokio::test(start_paused = true)]
 async fn old_iterators_leave_room_for_a_long_command() {
-    let cluster = Cluster::new().await;
-    let mut client = cluster.connect(0);
+    let ports = Ports::new().await;
+    let mut client = ports.connect(0);
     let iterate = "EVAL \"local t = {} for i = 1, 1500 do t[i] = ('a'):gmatch('a') end\" 1 a";
     let add =
         "EVAL \"local t = {} for i = 1, 7000 do t[i] = 'm' end return redis.call('sadd', KEYS[1], unpack(t))\" 1 a";
@@ -162,8 +159,8 @@ async fn old_iterators_leave_room_for_a_long_command() {
 
 #[tokio::test(start_paused = true)]
 async fn a_script_reaches_only_its_key() {
-    let cluster = Cluster::new().await;
-    let mut client = cluster.connect(0);
+    let ports = Ports::new().await;
+    let mut client = ports.connect(0);
     client.ask("EVAL 'string.left = 1 rawset(getmetatable(\"\").__index, 1, 1)' 0").await;
     assert_eq!(client.ask("EVAL 'return string.left' 0").await, "nil");
     for name in ["os", "io", "debug", "require", "dofile", "loadstring", "getfenv", "print", "coroutine", "_G"] {
@@ -189,19 +186,19 @@ async fn a_script_reaches_only_its_key() {
 
 #[tokio::test(start_paused = true)]
 async fn a_script_waits_only_so_long_for_its_turn_to_list_keys() {
-    let cluster = Cluster::new().await;
-    let sweeps = &cluster.servers[0].0.sweeps;
+    let ports = Ports::new().await;
+    let sweeps = &ports.servers[0].0.sweeps;
     sweeps.forget_permits(sweeps.available_permits());
-    cluster.connect(0).assert_fails(r#"EVAL "return redis.call('keys', '*')" 0"#, "overloaded").await;
+    ports.connect(0).assert_fails(r#"EVAL "return redis.call('keys', '*')" 0"#, "overloaded").await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn consecutive_scripts_for_one_owner_share_a_request() {
-    let cluster = Cluster::new().await;
+    let ports = Ports::new().await;
     let scripts = numbered(r#"EVAL "return redis.call('incr', KEYS[1])" 1 {tag}n"#, 20, "; ");
     let mut requests = Vec::new();
     for node in 0..3 {
-        let (mut client, view) = (cluster.connect(node), cluster.servers[node].0.node.view());
+        let (mut client, view) = (ports.connect(node), ports.cluster.nodes[node].view());
         let sent = || view.peers().map(|peer| peer.stats().duration.snapshot().count).sum::<u64>();
         // The first run sends the script to the peers.
         client.ask(&format!("{scripts}; DEL {{tag}}n")).await;
@@ -215,55 +212,55 @@ async fn consecutive_scripts_for_one_owner_share_a_request() {
 
 #[tokio::test(start_paused = true)]
 async fn a_script_does_not_overtake_an_earlier_one() {
-    let cluster = Cluster::new().await;
-    let [held_up, own] = ["n1", "n0"].map(|owner| key_at(&cluster, owner));
+    let ports = Ports::new().await;
+    let [held_up, own] = [1, 0].map(|owner| ports.key_owned_by(owner));
     let set = |key: &str| format!(r#"EVAL "return redis.call('set', KEYS[1], 1)" 1 {key}"#);
-    let mut client = cluster.connect(0);
+    let mut client = ports.connect(0);
     assert_eq!(client.ask(&set("other")).await, "OK");
-    cluster.network.hold("n1");
+    ports.cluster.hold(1);
     client.send(&format!("{}\n{}\n", set(&held_up), set(&own))).await;
     tokio::time::sleep(Duration::from_millis(100)).await;
-    assert_eq!(cluster.connect(0).ask(&format!("EXISTS {own}")).await, "0");
-    cluster.network.release("n1");
+    assert_eq!(ports.connect(0).ask(&format!("EXISTS {own}")).await, "0");
+    ports.cluster.release(1);
     assert_eq!([client.reply().await, client.reply().await], ["OK", "OK"]);
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_script_that_lists_keys_keeps_its_place_among_others() {
-    let cluster = Cluster::with(Duration::ZERO, 1 << 30).await;
+    let ports = Ports::with(Duration::ZERO, 1 << 30).await;
     let incr = r#"EVAL "return redis.call('incr', KEYS[1])" 1 n"#;
     let sweep = r#"EVAL "return redis.call('del', unpack(redis.call('keys', KEYS[1])))" 1 n"#;
     for node in 0..3 {
         let pipeline = format!("{incr}; {incr}; {sweep}; {incr}; EVALSHA unknown 1 n; {incr}; GETDEL n");
-        let replies = cluster.connect(node).ask(&pipeline).await;
+        let replies = ports.connect(node).ask(&pipeline).await;
         assert!(replies.starts_with("1; 2; 1; 1; -NOSCRIPT") && replies.ends_with("; 2; 2"), "{replies}");
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_script_that_lists_keys_deletes_them_on_all_nodes() {
-    let cluster = Cluster::with(Duration::ZERO, 1 << 30).await;
+    let ports = Ports::with(Duration::ZERO, 1 << 30).await;
     let by_scan = "local at, n = 0, 0 repeat local page = redis.call('SCAN', at, 'MATCH', KEYS[1]) at = page[1] \
                    for _, key in ipairs(page[2]) do if redis.call('hget', key, 'f') == '1' then \
                    n = n + select(2, pcall(redis.call, 'unlink', key)) end end until at == '0' return n";
     let by_keys = "return redis.call('del', unpack(redis.call('keys', ARGV[1])))";
     for (node, script, key_count) in [(0, by_scan, 1), (1, by_scan, 1), (2, by_keys, 0)] {
-        let mut client = cluster.connect(node);
+        let mut client = ports.connect(node);
         client.ask(&format!("SELECT 3; SET kept 1; {}", numbered("HSET old# f 1", 50, "; "))).await;
         assert_eq!(client.ask(&format!("EVAL \"{script}\" {key_count} old*; KEYS *")).await, "50; [kept]");
     }
-    let mut client = cluster.connect(0);
+    let mut client = ports.connect(0);
     client.assert_fails(r#"EVAL "redis.call('incr', KEYS[1]) redis.call('keys', '*')" 1 a"#, "not call incr").await;
     assert!(client.ask(&format!("MULTI; EVAL \"{by_keys}\" 0 *; EXEC")).await.contains("outside a transaction"));
-    assert_eq!((&*client.ask("DBSIZE").await, cluster.servers[0].stats().unsupported.len()), ("0", 2));
+    assert_eq!((&*client.ask("DBSIZE").await, ports.servers[0].stats().unsupported.len()), ("0", 2));
 }
 
 #[tokio::test(start_paused = true)]
 async fn scripts_on_one_key_never_see_the_same_time() {
-    let cluster = Cluster::new().await;
+    let ports = Ports::new().await;
     let limiter = "EVAL \"return redis.call('zadd', 'a', 0, table.concat(redis.call('time'), '.'))\" 1 a";
     let pipeline = numbered(limiter, 50, "; ");
-    let clients = (0..3).map(async |node| cluster.connect(node).ask(&pipeline).await);
+    let clients = (0..3).map(async |node| ports.connect(node).ask(&pipeline).await);
     futures_util::future::join_all(clients).await;
-    assert_eq!(cluster.connect(0).ask("ZCARD a").await, "150");
+    assert_eq!(ports.connect(0).ask("ZCARD a").await, "150");
 }
