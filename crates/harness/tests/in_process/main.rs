@@ -2,10 +2,12 @@
 
 #![expect(clippy::unwrap_used, clippy::expect_used, reason = "test helpers fail the test by panicking")]
 
+mod behind_rules;
 mod coincidences;
 mod copies;
 mod default_ttl;
 mod differing_lists;
+mod draining;
 mod edit_batches;
 mod events;
 mod example;
