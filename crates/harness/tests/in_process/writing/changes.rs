@@ -1,16 +1,14 @@
 //! Tests of change feeds, which invalidate keys that are modified directly at the origin.
 
-use futures_util::{FutureExt, StreamExt, future::BoxFuture, stream};
+use futures_util::{FutureExt, StreamExt, stream};
 use larder_core::{
-    Key, LoadError,
+    Key,
     changes::{ChangeFeed, Changed, Changes},
     internal::{FeedServer, MOVE_TIME_MAX},
-    testing::table::FakeTable,
 };
 use tokio::{
     sync::{broadcast, watch},
     task::AbortHandle,
-    time::sleep,
 };
 
 use crate::*;
@@ -48,9 +46,10 @@ impl ChangeFeed for FakeFeed {
 
 impl FakeFeed {
     /// Updates a row without going through the cache, and publishes the change.
-    fn change(&self, key: &str, value: &str) {
+    async fn change(&self, key: &str, value: &str) {
         self.table.set(key, value);
         self.changes.send(Some(Changed::Key(Key::copy_from(key.as_bytes()).unwrap()))).unwrap();
+        run_ready_tasks().await;
     }
 
     fn listeners(&self) -> usize {
@@ -58,132 +57,98 @@ impl FakeFeed {
     }
 }
 
-struct FeedCluster {
-    cluster: Cluster,
-    feed: FakeFeed,
-
-    followers: Vec<AbortHandle>,
+/// Starts the nodes, of which the first three follow the feed. Also returns their tasks.
+async fn start(nodes: ClusterBuilder) -> (Cluster, FakeFeed, Vec<AbortHandle>) {
+    let cluster = nodes.write_through().start().await;
+    let changes = broadcast::channel(64).0;
+    let feed = FakeFeed { table: cluster.table.clone(), changes, subscriptions: Arc::default(), server: "old" };
+    let mut followers = Vec::new();
+    for group in &cluster.groups[..3] {
+        followers.push(follow(group, &feed));
+        run_ready_tasks().await;
+    }
+    sleep(SETTLE_TIME).await;
+    (cluster, feed, followers)
 }
 
-impl FeedCluster {
-    /// Starts a cluster in which three nodes follow the change feed.
-    async fn start() -> Self {
-        let feed = FakeFeed {
-            table: FakeTable::new(),
-            changes: broadcast::channel(64).0,
-            subscriptions: Arc::default(),
-            server: "old",
-        };
-        let cluster = Cluster::of(4).write_through().table(&feed.table).start().await;
-        let cluster = start_with_joiner(cluster).await;
-        let mut fixture = Self { cluster, feed, followers: Vec::new() };
-        for index in 0..3 {
-            fixture.follow(index);
-            run_ready_tasks().await;
-        }
-        sleep(SETTLE_TIME).await;
-        fixture
-    }
+fn follow(group: &Group, feed: &FakeFeed) -> AbortHandle {
+    let follower = group.clone().follow_feed(Arc::new(feed.clone()));
+    tokio::spawn(async move { match follower.await {} }).abort_handle()
+}
 
-    fn follow(&mut self, index: usize) {
-        let group = self.cluster.groups[index].clone();
-        let follower = group.follow_feed(Arc::new(self.feed.clone()));
-        self.followers.push(tokio::spawn(async move { match follower.await {} }).abort_handle());
-    }
+/// Returns the nodes whose subscriptions are in this state.
+fn connected(cluster: &Cluster, state: Option<bool>) -> Vec<usize> {
+    (0..cluster.groups.len()).filter(|index| cluster.groups[*index].feed().is_connected() == state).collect()
+}
 
-    /// Ends a node's subscription, and its repeats of the changes that it has received.
-    fn crash(&self, index: usize) {
-        self.followers[index].abort();
-        self.cluster.nodes[index].close_groups(&["g".into()]).unwrap();
-    }
-
-    fn listener(&self) -> usize {
-        self.cluster.groups.iter().position(|group| group.feed().is_connected() == Some(true)).unwrap()
-    }
-
-    async fn get_on_all_nodes(&self, key: &str) -> Vec<String> {
-        let mut values = Vec::new();
-        for index in 0..3 {
-            values.push(text(&self.cluster.get(index, key).await.unwrap()).to_owned());
-        }
-        values
-    }
+/// Sets a row without publishing the change, and lets all nodes read it.
+async fn load(cluster: &Cluster, key: &str, value: &str) {
+    cluster.table.set(key, value);
+    cluster.assert_read(0..3, key, value).await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn external_change_invalidates_only_that_key_on_every_node() {
-    let fixture = FeedCluster::start().await;
-    fixture.feed.table.set("other", "1");
+    let (cluster, feed, _) = start(Cluster::of(3)).await;
+    feed.table.set("other", "1");
     for round in 0..5 {
         let value = round.to_string();
-        fixture.feed.change("k", &value);
-        run_ready_tasks().await;
-        assert_eq!(fixture.get_on_all_nodes("k").await, [&*value; 3]);
-        fixture.get_on_all_nodes("other").await;
+        feed.change("k", &value).await;
+        cluster.assert_read(0..3, "k", &value).await;
+        cluster.assert_read(0..3, "other", "1").await;
     }
-    assert_eq!(fixture.feed.table.loads(), 6);
-    assert_eq!(fixture.feed.listeners(), 2);
+    assert_eq!(feed.table.loads(), 6);
+    assert_eq!(feed.listeners(), 2);
 }
 
 #[tokio::test(start_paused = true)]
 async fn death_of_a_listener_loses_neither_changes_nor_entries() {
-    let fixture = FeedCluster::start().await;
-    fixture.feed.table.set("other", "1");
-    fixture.feed.table.set("k", "old");
-    fixture.get_on_all_nodes("k").await;
-    fixture.get_on_all_nodes("other").await;
-    fixture.followers[fixture.listener()].abort();
-    fixture.feed.change("k", "new");
-    run_ready_tasks().await;
-    assert_eq!(fixture.get_on_all_nodes("k").await, ["new"; 3]);
+    let (cluster, feed, followers) = start(Cluster::of(3)).await;
+    load(&cluster, "other", "1").await;
+    load(&cluster, "k", "old").await;
+    followers[connected(&cluster, Some(true))[0]].abort();
+    feed.change("k", "new").await;
+    cluster.assert_read(0..3, "k", "new").await;
     sleep(SETTLE_TIME).await;
-    assert_eq!(fixture.feed.listeners(), 2, "the third node has stepped in");
-    fixture.get_on_all_nodes("other").await;
-    assert_eq!(fixture.feed.table.loads(), 3);
+    assert_eq!(feed.listeners(), 2, "the third node has stepped in");
+    cluster.assert_read(0..3, "other", "1").await;
+    assert_eq!(feed.table.loads(), 3);
 }
 
 #[tokio::test(start_paused = true)]
 async fn entries_outlive_both_listeners_only_if_they_hand_the_feed_over() {
     for (hands_over, loads) in [(true, 1), (false, 2)] {
-        let fixture = FeedCluster::start().await;
-        fixture.feed.table.set("k", "1");
-        fixture.get_on_all_nodes("k").await;
-        let is_listener = |index: &usize| fixture.cluster.groups[*index].feed().is_connected() == Some(true);
-        for index in Vec::from_iter((0..3).filter(is_listener)) {
+        let (cluster, feed, followers) = start(Cluster::of(3)).await;
+        load(&cluster, "k", "1").await;
+        for index in connected(&cluster, Some(true)) {
             if hands_over {
-                fixture.cluster.groups[index].feed().hand_over().await;
+                cluster.groups[index].feed().hand_over().await;
             }
-            fixture.followers[index].abort();
-            sleep(Duration::from_secs(1)).await;
+            followers[index].abort();
+            sleep(SECOND).await;
         }
         sleep(SETTLE_TIME).await;
-        fixture.get_on_all_nodes("k").await;
-        assert_eq!((fixture.feed.table.loads(), fixture.feed.listeners()), (loads, 1));
+        cluster.assert_read(0..3, "k", "1").await;
+        assert_eq!((feed.table.loads(), feed.listeners()), (loads, 1));
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn node_that_is_cut_off_from_the_listeners_drops_only_its_own_entries_unless_they_have_stopped() {
     for (listeners_stop, reloads) in [(false, 1), (true, 3)] {
-        let fixture = FeedCluster::start().await;
-        let FeedCluster { cluster, feed, .. } = &fixture;
+        let (cluster, feed, followers) = start(Cluster::of(3)).await;
         let keys = [0, 1, 2].map(|index| cluster.key_owned_by(index));
         for key in &keys {
             feed.table.set(key, "1");
             cluster.get(0, key).await.unwrap();
         }
-        let lone = cluster.groups.iter().position(|group| group.feed().is_connected() == Some(false)).unwrap();
-        let others = Vec::from_iter((0..4).filter(|index| *index != lone));
-        for index in &others {
-            cluster.hold(*index);
-        }
+        let listeners = connected(&cluster, Some(true));
+        listeners.iter().for_each(|index| cluster.hold(*index));
         if listeners_stop {
-            others[..2].iter().for_each(|index| fixture.followers[*index].abort());
+            listeners.iter().for_each(|index| followers[*index].abort());
         }
         sleep(SETTLE_TIME).await;
-        for index in &others {
-            cluster.release(*index);
-        }
+        listeners.iter().for_each(|index| cluster.release(*index));
         sleep(SETTLE_TIME).await;
         for key in &keys {
             cluster.get(0, key).await.unwrap();
@@ -194,53 +159,53 @@ async fn node_that_is_cut_off_from_the_listeners_drops_only_its_own_entries_unle
 
 #[tokio::test(start_paused = true)]
 async fn gap_in_the_feed_invalidates_everything() {
-    let fixture = FeedCluster::start().await;
-    fixture.feed.change("k", "old");
+    let (cluster, feed, _) = start(Cluster::of(3)).await;
+    feed.change("k", "old").await;
+    cluster.assert_read(0..3, "k", "old").await;
+    let subscriptions = *feed.subscriptions.borrow();
+    feed.changes.send(None).unwrap();
     run_ready_tasks().await;
-    fixture.get_on_all_nodes("k").await;
-    let subscriptions = *fixture.feed.subscriptions.borrow();
-    fixture.feed.changes.send(None).unwrap();
-    run_ready_tasks().await;
-    fixture.feed.table.set("k", "new");
-    fixture.feed.subscriptions.subscribe().wait_for(|now| *now > subscriptions).await.unwrap();
-    sleep(Duration::from_secs(1)).await;
-    assert_eq!(fixture.get_on_all_nodes("k").await, ["new"; 3]);
+    feed.table.set("k", "new");
+    feed.subscriptions.subscribe().wait_for(|now| *now > subscriptions).await.unwrap();
+    sleep(SECOND).await;
+    cluster.assert_read(0..3, "k", "new").await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn while_a_member_is_dead_the_others_invalidate_everything_once() {
-    let fixture = FeedCluster::start().await;
-    fixture.feed.table.set("k", "old");
-    fixture.get_on_all_nodes("k").await;
-    fixture.cluster.block(3);
-    fixture.feed.table.set("k", "new");
-    fixture.feed.changes.send(Some(Changed::Everything)).unwrap();
+    let (cluster, feed, _) = start(Cluster::of(4).joining(3).discovery(Discovery::Static)).await;
+    load(&cluster, "k", "old").await;
+    cluster.crash(3);
+    feed.table.set("k", "new");
+    feed.changes.send(Some(Changed::Everything)).unwrap();
     run_ready_tasks().await;
-    assert_eq!(fixture.get_on_all_nodes("k").await, ["new"; 3]);
+    cluster.assert_read(0..3, "k", "new").await;
     sleep(SETTLE_TIME).await;
-    fixture.get_on_all_nodes("k").await;
-    assert_eq!(fixture.feed.table.loads(), 2, "retries drop nothing");
+    cluster.assert_read(0..3, "k", "new").await;
+    assert_eq!(feed.table.loads(), 2, "retries drop nothing");
 }
 
 #[tokio::test(start_paused = true)]
 async fn listener_does_not_vouch_for_an_invalidation_that_never_reached_the_owner() {
-    let mut fixture = FeedCluster::start().await;
-    let FeedCluster { cluster, feed, .. } = &fixture;
+    let (cluster, feed, followers) = start(Cluster::of(4).joining(3).discovery(Discovery::Static)).await;
     let key = cluster.key_owned_by(2);
-    feed.table.set(&key, "old");
-    fixture.get_on_all_nodes(&key).await;
+    load(&cluster, &key, "old").await;
     // The owner becomes unreachable but keeps its cached value.
-    fixture.followers[2].abort();
+    followers[2].abort();
     sleep(SETTLE_TIME).await;
     cluster.block(2);
-    feed.change(&key, "new");
+    feed.change(&key, "new").await;
     sleep(SETTLE_TIME).await;
-    fixture.crash(0);
-    fixture.follow(3);
+    // This also ends the node's repeats of the changes that it has received.
+    let stop_listener = |index: usize| {
+        followers[index].abort();
+        cluster.nodes[index].close_groups(&["g".into()]).unwrap();
+    };
+    stop_listener(0);
+    follow(&cluster.groups[3], &feed);
     sleep(SETTLE_TIME).await;
-    fixture.crash(1);
+    stop_listener(1);
     sleep(SETTLE_TIME).await;
-    let cluster = &fixture.cluster;
     cluster.reconnect(2);
     sleep(SETTLE_TIME).await;
     assert_eq!(text(&cluster.get(2, &key).await.unwrap()), "new");
@@ -248,28 +213,25 @@ async fn listener_does_not_vouch_for_an_invalidation_that_never_reached_the_owne
 
 #[tokio::test(start_paused = true)]
 async fn nodes_report_whether_they_are_subscribed() {
-    let FeedCluster { cluster, feed, .. } = &FeedCluster::start().await;
-    let count = |state| cluster.groups.iter().filter(|group| group.feed().is_connected() == state).count();
+    let (cluster, feed, _) = start(Cluster::of(4)).await;
     sleep(SETTLE_TIME).await;
-    assert_eq!([Some(true), Some(false), None].map(count), [2, 1, 1]);
-    let listeners = Vec::from_iter(cluster.groups.iter().filter(|group| group.feed().is_connected() == Some(true)));
+    assert_eq!([Some(true), Some(false), None].map(|state| connected(&cluster, state).len()), [2, 1, 1]);
+    let listeners = connected(&cluster, Some(true));
     feed.changes.send(None).unwrap();
-    crate::run_ready_tasks().await;
-    assert!(listeners.iter().all(|group| group.feed().is_connected() == Some(false)));
+    run_ready_tasks().await;
+    assert!(listeners.iter().all(|index| connected(&cluster, Some(false)).contains(index)));
 }
 
 #[tokio::test(start_paused = true)]
 async fn listener_that_starts_during_a_move_invalidates_the_group_before_and_after_it() {
-    let mut fixture = FeedCluster::start().await;
-    fixture.feed.table.set("k", "old");
-    fixture.get_on_all_nodes("k").await;
-    let listener = fixture.listener();
-    fixture.followers[listener].abort();
-    fixture.feed.server = "new";
-    fixture.follow(listener);
+    let (cluster, feed, followers) = start(Cluster::of(3)).await;
+    load(&cluster, "k", "old").await;
+    let listener = connected(&cluster, Some(true))[0];
+    followers[listener].abort();
+    follow(&cluster.groups[listener], &FakeFeed { server: "new", ..feed });
     for (value, wait) in [("moved", SETTLE_TIME), ("loaded late", MOVE_TIME_MAX)] {
-        fixture.feed.table.set("k", value);
+        cluster.table.set("k", value);
         sleep(wait).await;
-        assert_eq!(fixture.get_on_all_nodes("k").await, [value; 3]);
+        cluster.assert_read(0..3, "k", value).await;
     }
 }

@@ -1,9 +1,9 @@
 //! After a wall clock is set back, timestamps run on ahead of it, and peers follow them (V2).
 
-use std::sync::atomic::{AtomicI64, Ordering};
+use std::sync::atomic::AtomicI64;
 
+use larder::NodeBuilder;
 use larder_core::{Moment, NodeIdentity, version::HybridTime};
-use tokio::time::sleep;
 
 use super::{
     marks::{has_value, put},
@@ -11,12 +11,24 @@ use super::{
 };
 use crate::*;
 
-const SECOND: Duration = Duration::from_secs(1);
-
 #[derive(Default)]
 pub(crate) struct SettableClock {
     right: TokioClock,
-    pub(crate) error_seconds: AtomicI64,
+    error_seconds: AtomicI64,
+}
+
+impl SettableClock {
+    pub(crate) fn set_error(&self, seconds: i64) {
+        self.error_seconds.store(seconds, Relaxed);
+    }
+}
+
+/// Gives one of the nodes a clock of its own, which is right at first.
+pub(crate) fn with_own_clock(nodes: ClusterBuilder, owner: usize) -> (ClusterBuilder, Arc<SettableClock>) {
+    let clock = Arc::new(SettableClock::default());
+    let own = clock.clone();
+    let configure = move |index, node: NodeBuilder| if index == owner { node.clock(own.clone()) } else { node };
+    (nodes.configure(configure), clock)
 }
 
 impl Clock for SettableClock {
@@ -25,7 +37,7 @@ impl Clock for SettableClock {
     }
 
     fn wall_ms(&self) -> u64 {
-        self.right.wall_ms().saturating_add_signed(self.error_seconds.load(Ordering::Relaxed) * 1_000)
+        self.right.wall_ms().saturating_add_signed(self.error_seconds.load(Relaxed) * 1_000)
     }
 }
 
@@ -33,9 +45,9 @@ impl Clock for SettableClock {
 fn corrected(name: &str, error_seconds: i64) -> NodeIdentity {
     let clock = Arc::new(SettableClock::default());
     let identity = NodeIdentity::new(name, 1, clock.clone());
-    clock.error_seconds.store(error_seconds, Ordering::Relaxed);
+    clock.set_error(error_seconds);
     identity.next_version();
-    clock.error_seconds.store(0, Ordering::Relaxed);
+    clock.set_error(0);
     identity
 }
 
@@ -43,8 +55,8 @@ fn greet(from: &NodeIdentity, to: &NodeIdentity) -> Result<(), Error> {
     to.check_peer_clock(from.name(), from.wall_ms(), from.reading())
 }
 
-async fn cluster_ahead(has_origin: bool) -> Cluster {
-    let cluster = cluster_with_joiner(3, has_origin, &GroupConfig::default()).await;
+async fn cluster_ahead(nodes: ClusterBuilder) -> Cluster {
+    let cluster = nodes.start().await;
     let ahead = corrected("x", 600).reading();
     for node in &cluster.nodes {
         node.identity().check_peer_clock("x", node.clock().wall_ms(), ahead).unwrap();
@@ -97,7 +109,7 @@ async fn timestamps_are_not_followed_beyond_a_week() {
 
 #[tokio::test(start_paused = true)]
 async fn values_age_while_timestamps_are_ahead() {
-    let cluster = cluster_ahead(false).await;
+    let cluster = cluster_ahead(Cluster::of(3)).await;
     let key = cluster.key_owned_by(0);
     put(&cluster, &key, &[]).await;
     sleep(16 * SECOND).await;
@@ -109,7 +121,7 @@ async fn values_age_while_timestamps_are_ahead() {
 
 #[tokio::test(start_paused = true)]
 async fn marks_remove_only_older_hot_copies_while_timestamps_are_ahead() {
-    let cluster = cluster_ahead(false).await;
+    let cluster = cluster_ahead(Cluster::of(3)).await;
     let key = cluster.key_owned_by(0);
     cluster.groups[2].invalidate_tags(&["t"], TIMEOUT).await.unwrap();
     sleep(SECOND).await;
@@ -121,20 +133,19 @@ async fn marks_remove_only_older_hot_copies_while_timestamps_are_ahead() {
 
 #[tokio::test(start_paused = true)]
 async fn handoff_keeps_values_loaded_after_a_mark_while_timestamps_are_ahead() {
-    let mut cluster = cluster_ahead(true).await;
+    let cluster = cluster_ahead(Cluster::of(3).loading()).await;
     let key = cluster.key_owned_by(0);
     cluster.groups[2].invalidate_all(TIMEOUT).await.unwrap();
     sleep(SECOND).await;
     let loaded = cluster.get(0, &key).await.unwrap();
-    cluster.set_states(&[(0, MemberState::Draining)]);
-    cluster.settle().await;
+    cluster.settle_with_states(&[(0, MemberState::Draining)]).await;
     assert_eq!(cluster.get(1, &key).await.unwrap().version, loaded.version);
 }
 
 #[tokio::test(start_paused = true)]
 async fn repeated_invalidation_arrives_while_timestamps_are_ahead() {
     for by in [By::Key, By::Group] {
-        let cluster = cluster_ahead(false).await;
+        let cluster = cluster_ahead(Cluster::of(3)).await;
         cluster.nodes[1].identity().start_above(corrected("x", 630).reading());
         let key = cluster.key_owned_by(1);
         cluster.put(1, &key, "old").await.unwrap();
@@ -144,22 +155,19 @@ async fn repeated_invalidation_arrives_while_timestamps_are_ahead() {
 }
 
 /// Also returns the clock of node 1, which is ten minutes fast, and a key that this node has stored under that clock.
+/// A quorum would not let it issue such a version.
 async fn value_from_the_future() -> (Cluster, Arc<SettableClock>, String) {
-    let (names, clocks) = (names(3), [(); 3].map(|()| Arc::new(SettableClock::default())));
-    let open = |node: &Node| node.open_group("g", GroupConfig::default(), None);
-    let (network, origin) = (FakeNetwork::with_claims(), FakeOrigin::new(1));
-    let clock_of = |index: usize| clocks[index].clone() as _;
-    let mut cluster = Cluster::with_clocks(&network, &names, origin, |_| members(&names), open, clock_of);
-    cluster.settle().await;
+    let (nodes, clock) = with_own_clock(Cluster::of(3).without_quorum(), 1);
+    let cluster = nodes.start().await;
     sleep(SECOND).await;
     let key = cluster.key_owned_by(1);
-    clocks[1].error_seconds.store(600, Ordering::Relaxed);
+    clock.set_error(600);
     cluster.put(1, &key, "old").await.unwrap();
-    (cluster, clocks[1].clone(), key)
+    (cluster, clock, key)
 }
 
 fn correct_and_greet(cluster: &Cluster, clock: &SettableClock) {
-    clock.error_seconds.store(0, Ordering::Relaxed);
+    clock.set_error(0);
     for node in &cluster.nodes {
         greet(cluster.nodes[1].identity(), node.identity()).unwrap();
     }
@@ -169,7 +177,7 @@ fn correct_and_greet(cluster: &Cluster, clock: &SettableClock) {
 async fn repeated_invalidation_removes_the_value_of_a_corrected_node_whose_timestamps_have_stood_still() {
     for by in [By::Key, By::Group] {
         let (cluster, clock, key) = value_from_the_future().await;
-        clock.error_seconds.store(599, Ordering::Relaxed);
+        clock.set_error(599);
         let reconnect = async {
             sleep(SECOND).await;
             correct_and_greet(&cluster, &clock);
@@ -192,12 +200,12 @@ async fn repeat_removes_the_value_of_a_node_that_is_corrected_after_the_caller_h
     }
 }
 
-/// Passes `timestamp` to all nodes, as the frames of real links would.
+/// Passes `timestamp` to all nodes at once.
 fn spread(cluster: &Cluster, timestamp: HybridTime) {
     cluster.nodes.iter().for_each(|node| node.identity().observe(timestamp).unwrap());
 }
 
-fn timestamp_ahead(cluster: &Cluster, ms: u64) -> HybridTime {
+pub(super) fn timestamp_ahead(cluster: &Cluster, ms: u64) -> HybridTime {
     HybridTime::from_bits((cluster.nodes[0].clock().wall_ms() + ms) << 16)
 }
 
@@ -235,32 +243,19 @@ async fn repeat_removes_a_value_with_the_last_timestamp_of_a_clock_that_was_set_
     }
 }
 
-/// Also returns the first node's clock.
-async fn cluster_with_quorum() -> (Cluster, Mesh, Arc<SettableClock>) {
-    let (mut cluster, mut mesh) = (Cluster::of(0).start().await, Mesh::new(2));
-    let clocks = [(); 3].map(|()| Arc::new(SettableClock::default()));
-    for clock in &clocks {
-        mesh.clock = clock.clone();
-        mesh.add_node(&mut cluster, listed(&[0, 1, 2]), |node| node.open_group("g", GroupConfig::default(), None));
-    }
-    cluster.connect(&[0, 1, 2]);
+/// Lets the first node's clock leap ahead, and returns it too.
+async fn cluster_with_fast_clock(error_seconds: i64) -> (Cluster, Arc<SettableClock>) {
+    let (nodes, clock) = with_own_clock(Cluster::of(3), 0);
+    let cluster = nodes.start().await;
     sleep(5 * SECOND).await;
-    let [first, ..] = clocks;
-    (cluster, mesh, first)
+    clock.set_error(error_seconds);
+    (cluster, clock)
 }
 
-/// Lets the first node's clock leap ahead by ten minutes.
-async fn cluster_with_fast_clock() -> (Cluster, Mesh, Arc<SettableClock>) {
-    let (cluster, mesh, fast) = cluster_with_quorum().await;
-    // Its connections would close at the first frame, but those of this network carry no timestamps.
-    cluster.cut_off(0);
-    fast.error_seconds.store(600, Ordering::Relaxed);
-    (cluster, mesh, fast)
-}
-
-/// Writes at the first node, which is cut off, until it refuses.
+/// Cuts the first node off, and writes there until it refuses.
 async fn assert_successor_has_higher_versions(cluster: &Cluster) {
     let key = cluster.key_owned_by(0);
+    cluster.cut_off(0);
     let mut last = cluster.put(0, &key, "first").await.unwrap();
     while let Ok(version) = cluster.put(0, &key, "next").await {
         last = version;
@@ -272,20 +267,21 @@ async fn assert_successor_has_higher_versions(cluster: &Cluster) {
 
 #[tokio::test(start_paused = true)]
 async fn owner_whose_clock_jumps_ahead_acknowledges_no_version_above_its_successors() {
-    let (cluster, ..) = cluster_with_fast_clock().await;
+    let (cluster, _) = cluster_with_fast_clock(600).await;
     assert_successor_has_higher_versions(&cluster).await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn clock_that_leaps_ahead_counts_only_if_a_peer_shows_the_same_time() {
     for is_corrected in [true, false] {
-        let (cluster, _mesh, clock) = cluster_with_fast_clock().await;
+        let (cluster, clock) = cluster_with_fast_clock(600).await;
+        cluster.cut_off(0);
         let (fast, right) = (cluster.nodes[0].identity(), cluster.nodes[1].identity());
         sleep(SECOND).await;
         assert!(fast.observe(right.reading()).is_err(), "its open connections must close");
         greet(right, fast).unwrap_err();
         if is_corrected {
-            clock.error_seconds.store(0, Ordering::Relaxed);
+            clock.set_error(0);
         }
         fast.check_peer_clock("n1", clock.wall_ms(), right.reading()).unwrap();
         sleep(2 * SECOND).await;
@@ -296,14 +292,7 @@ async fn clock_that_leaps_ahead_counts_only_if_a_peer_shows_the_same_time() {
 
 #[tokio::test(start_paused = true)]
 async fn successor_continues_above_the_versions_of_an_owner_that_was_half_a_minute_ahead() {
-    let (cluster, mesh, clock) = cluster_with_quorum().await;
-    clock.error_seconds.store(30, Ordering::Relaxed);
-    for _ in 0..20 {
-        // The frames of a real link would carry this time, up to that of the next request to vouch.
-        let next = HybridTime::from_bits((clock.wall_ms() + 100) << 16);
-        cluster.nodes[1..].iter().for_each(|node| node.identity().observe(next).unwrap());
-        sleep(SECOND / 10).await;
-    }
-    cluster.cut_off(0);
+    let (cluster, _) = cluster_with_fast_clock(30).await;
+    sleep(2 * SECOND).await;
     assert_successor_has_higher_versions(&cluster).await;
 }

@@ -1,32 +1,37 @@
 //! An invalidation waits for a member whose process is gone only if that member may be replaced (T5, W8).
 
-use larder_core::{ErrorKind, internal::FAILOVER_WAIT_DEFAULT};
-use tokio::time::{Instant, sleep};
+use futures_util::FutureExt;
 
 use super::{
     marks::{has_value, put},
-    repeated_invalidations::{By, three_nodes, wait_for_delivery},
+    repeated_invalidations::{By, three_nodes_with, wait_for_delivery},
 };
-use crate::{moving::exclusions::SteadyList, *};
+use crate::*;
 
 const MOMENT: Duration = Duration::from_millis(50);
 
-/// Also returns a key of node 1, whose port refuses connections.
-async fn with_dead_member(is_fixed: bool) -> (Cluster, String) {
-    let (cluster, key) = three_nodes(false).await;
-    let node = cluster.nodes[0].clone();
-    node.set_failover_wait(FAILOVER_WAIT_DEFAULT);
-    let members = watch::Sender::new(node.view().members().clone());
-    tokio::spawn(node.follow(Arc::new(SteadyList { members, is_fixed })));
-    sleep(MOMENT).await;
-    cluster.network.kill("n1");
+/// Also returns a key of node 1, whose port refuses connections. It keeps its values, which a crash would not.
+async fn with_dead_member(discovery: Discovery) -> (Cluster, String) {
+    let (cluster, key) = three_nodes_with(discovery, false).await;
+    cluster.pause_tasks(1);
+    drop(cluster.network.listen("n1:1".into()));
+    cluster.network.break_connections(|client, server| client == 1 || server == 1);
+    run_ready_tasks().await;
     (cluster, key)
+}
+
+/// Lets node 1 run again, and returns its port.
+fn revive(cluster: &Cluster) -> impl Sized {
+    let port = cluster.network.listen("n1:1".into());
+    port.send_replace(Some(cluster.library_node(1).peer_service()));
+    cluster.resume_tasks(1);
+    port
 }
 
 #[tokio::test(start_paused = true)]
 async fn invalidation_does_not_wait_for_a_static_member_that_is_down() {
     for by in [By::Key, By::Tag, By::Group] {
-        let (cluster, key) = with_dead_member(true).await;
+        let (cluster, key) = with_dead_member(Discovery::Static).await;
         let elsewhere = cluster.key_owned_by(2);
         put(&cluster, &elsewhere, &["t"]).await;
         let start = Instant::now();
@@ -38,7 +43,7 @@ async fn invalidation_does_not_wait_for_a_static_member_that_is_down() {
         assert_eq!(has_value(&cluster, 2, &elsewhere).await, matches!(by, By::Key));
         cluster.groups[0].invalidate(&elsewhere, TIMEOUT).await.unwrap();
 
-        cluster.reconnect(1);
+        let _port = revive(&cluster);
         wait_for_delivery(&cluster).await;
         assert!(!has_value(&cluster, 1, &key).await, "{by:?}");
     }
@@ -47,9 +52,11 @@ async fn invalidation_does_not_wait_for_a_static_member_that_is_down() {
 #[tokio::test(start_paused = true)]
 async fn invalidation_reaches_a_static_member_that_has_just_returned() {
     for by in [By::Key, By::Tag] {
-        let (cluster, key) = with_dead_member(true).await;
+        let (cluster, key) = with_dead_member(Discovery::Static).await;
         cluster.put(0, &key, "new").await.unwrap_err();
-        cluster.reconnect(1);
+        let _port = revive(&cluster);
+        // A link does not dial during its backoff.
+        sleep(SECOND / 4).await;
         by.invalidate(&cluster.groups[0], &key, TIMEOUT).await.unwrap();
     }
 }
@@ -57,11 +64,8 @@ async fn invalidation_reaches_a_static_member_that_has_just_returned() {
 #[tokio::test(start_paused = true)]
 async fn invalidation_waits_for_the_failover_of_a_member_that_can_be_replaced() {
     for by in [By::Key, By::Tag] {
-        let (cluster, key) = with_dead_member(false).await;
-        let failover = async {
-            sleep(TIMEOUT).await;
-            cluster.change_views(&[0, 2, 3], &without(cluster.nodes[0].view().members(), "n1"));
-        };
+        let (cluster, key) = with_dead_member(Discovery::Gossip).await;
+        let failover = sleep(TIMEOUT).map(|()| cluster.unlist(1));
         tokio::join!(by.invalidate(&cluster.groups[0], &key, 2 * TIMEOUT), failover).0.unwrap();
     }
 }

@@ -1,19 +1,17 @@
 //! Tests of edits: each takes effect at most once, on the value that a get would return (P9).
 
-use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
-
 use bytes::Bytes;
-use futures_util::{FutureExt, future::join_all};
+use futures_util::FutureExt;
 use larder_core::{
-    ErrorKind, Key,
-    claim::ControlCall,
+    Key,
+    claim::ControlReply,
     internal::{Draft, EditOrder, Editor},
-    testing::slots::ControlCallHandler,
 };
-use tokio::time::{Instant, sleep};
 
-use super::batches::{Replace, edit_at_owner, replace_here};
-use crate::*;
+use crate::{
+    edit_batches::{Replace, edit_at_owner, replace_here},
+    *,
+};
 
 const LATENCY: Duration = Duration::from_millis(1);
 const MINUTE: Duration = Duration::from_secs(60);
@@ -38,13 +36,19 @@ impl Editor for Append {
     }
 }
 
-/// Starts three serving nodes and a joining one. Returns a key of node 0 too.
-async fn start(config: &GroupConfig) -> (Cluster, String) {
-    let network = FakeNetwork::with_claims().with_latency(LATENCY);
-    let cluster = start_with_joiner(Cluster::on_network(&network, 4, config, FakeOrigin::new(1), None)).await;
-    sleep(2 * config.hot_lease).await;
+/// Starts the nodes, and returns a key of node 0 too.
+async fn start(nodes: ClusterBuilder) -> (Cluster, String) {
+    let cluster = nodes.latency(LATENCY).start().await;
+    sleep(2 * SECOND).await;
     let key = cluster.key_owned_by(0);
     (cluster, key)
+}
+
+async fn single_node(editor: Arc<dyn Editor>) -> Cluster {
+    let config = GroupConfig { hot_lease: Duration::ZERO, ..GroupConfig::default() };
+    let cluster = Cluster::of(1).config(&config).start().await;
+    cluster.nodes[0].add_editor(editor);
+    cluster
 }
 
 fn to_key(key: &str) -> Key {
@@ -76,7 +80,7 @@ async fn ttl_at(cluster: &Cluster, index: usize, key: &str) -> Option<Duration> 
 
 #[tokio::test(start_paused = true)]
 async fn increments_count_exactly_even_beyond_a_full_write_queue() {
-    let (cluster, key) = start(&GroupConfig::default()).await;
+    let (cluster, key) = start(Cluster::of(4).joining(3)).await;
     cluster.put(0, &key, "0").await.unwrap();
     // The first increment waits for this copy's lease, so all others queue behind it.
     make_hot(&cluster, &key, &[3]).await;
@@ -89,7 +93,7 @@ async fn increments_count_exactly_even_beyond_a_full_write_queue() {
 
 #[tokio::test(start_paused = true)]
 async fn increments_count_exactly_across_a_join_and_a_drain() {
-    let (cluster, _) = start(&GroupConfig::default()).await;
+    let (cluster, _) = start(Cluster::of(4).joining(3)).await;
     let count = async |client: usize| {
         let key = format!("k{client}");
         for expected in 1..=60 {
@@ -111,15 +115,15 @@ async fn increments_count_exactly_across_a_join_and_a_drain() {
 
 #[tokio::test(start_paused = true)]
 async fn new_owner_edits_a_value_that_has_not_arrived_yet() {
-    let (cluster, _) = start(&GroupConfig::default()).await;
-    let keys = names(20);
+    let (cluster, _) = start(Cluster::of(4).joining(3)).await;
+    let keys = numbered_keys(20);
     for key in &keys {
         cluster.put(0, key, "7").await.unwrap();
     }
     for key in &keys[10..] {
         make_hot(&cluster, key, &[3]).await;
     }
-    let _pages = [0, 1, 2].map(|index| HeldPages::of(&cluster, index));
+    (0..3).for_each(|index| cluster.filter(index).hold_pages());
     cluster.set_states(&[]);
     let moved: Vec<_> = keys.iter().filter(|key| cluster.owner(key) == 3).collect();
     assert!(keys[10..].contains(moved.last().unwrap()), "the new owner had a hot copy of a key");
@@ -130,7 +134,7 @@ async fn new_owner_edits_a_value_that_has_not_arrived_yet() {
 
 #[tokio::test(start_paused = true)]
 async fn edit_revokes_hot_copies_and_keeps_the_expiry() {
-    let (cluster, key) = start(&GroupConfig::default()).await;
+    let (cluster, key) = start(Cluster::of(4).joining(3)).await;
     increment(&cluster, 0, &key).await.unwrap();
     let expiry = Instant::now() + MINUTE;
     make_hot(&cluster, &key, &[1, 2]).await;
@@ -143,7 +147,7 @@ async fn edit_revokes_hot_copies_and_keeps_the_expiry() {
 #[tokio::test(start_paused = true)]
 async fn explicit_ttl_is_exact_and_overrides_the_groups() {
     let config = GroupConfig { ttl: Some(MINUTE), ttl_jitter: 0.5, stale_if_error: MINUTE, ..GroupConfig::default() };
-    let (cluster, key) = start(&config).await;
+    let (cluster, key) = start(Cluster::of(3).config(&config)).await;
     let set_ttl = async |ttl| cluster.groups[1].set_ttl(&to_key(&key), ttl, TIMEOUT).await.unwrap();
     assert!(!set_ttl(Some(MINUTE)).await);
     assert_eq!(cluster.groups[1].increment(&to_key(&key), -5, None, TIMEOUT).await.unwrap(), -5);
@@ -161,7 +165,7 @@ async fn explicit_ttl_is_exact_and_overrides_the_groups() {
 
 #[tokio::test(start_paused = true)]
 async fn edit_starts_over_if_the_key_expires_before_the_commit() {
-    let (cluster, key) = start(&GroupConfig::default()).await;
+    let (cluster, key) = start(Cluster::of(3)).await;
     cluster.groups[0].increment(&to_key(&key), 7, Some(500 * LATENCY), TIMEOUT).await.unwrap();
     make_hot(&cluster, &key, &[1]).await;
     cluster.block(1);
@@ -170,8 +174,8 @@ async fn edit_starts_over_if_the_key_expires_before_the_commit() {
 
 #[tokio::test(start_paused = true)]
 async fn updated_value_does_not_outlive_an_overlapping_invalidation() {
-    let (cluster, key) = start(&GroupConfig::default()).await;
-    let value = Value::from("7").with_tag_list(super::marks::many_tags_ending_in("t"));
+    let (cluster, key) = start(Cluster::of(3)).await;
+    let value = Value::from("7").with_tag_list(many_tags_ending_in("t"));
     cluster.groups[0].put(&key, value, None, Condition::Always, TIMEOUT).await.unwrap();
     let filter = cluster.withhold(0, |call| matches!(call, ControlCall::Raise { .. }));
     let group = cluster.groups[1].clone();
@@ -184,29 +188,26 @@ async fn updated_value_does_not_outlive_an_overlapping_invalidation() {
 
 #[tokio::test(start_paused = true)]
 async fn edit_whose_reply_is_lost_is_not_repeated() {
-    let (cluster, key) = start(&GroupConfig::default()).await;
-    let (owner, network) = (cluster.nodes[0].service(Protocol::Grpc), cluster.network.clone());
-    let lose_reply = move |request| {
-        let (owner, network) = (owner.clone(), network.clone());
-        async move {
-            owner.control(request).await?;
-            network.break_connections("n0");
-            std::future::pending().await
-        }
+    let (cluster, key) = start(Cluster::of(3)).await;
+    let lose_reply = async || {
+        let _held = cluster.filter(0).hold_next_reply(|reply| matches!(reply, ControlReply::Edit(_)));
+        sleep(10 * LATENCY).await;
+        cluster.break_connections(0);
     };
-    cluster.network.add("n0", Arc::new(ControlCallHandler(lose_reply)));
-    assert_eq!(increment(&cluster, 1, &key).await.unwrap_err().kind(), ErrorKind::Indeterminate);
-    assert_eq!(text(&cluster.get(0, &key).await.unwrap()), "1");
-    let results = batch(&cluster, "larder.increment", &[(&key, &1_i64.to_be_bytes())]).await;
+    let ((), sum) = tokio::join!(lose_reply(), increment(&cluster, 1, &key));
+    assert_eq!(sum.unwrap_err().kind(), ErrorKind::Indeterminate);
+    cluster.assert_read(0..2, &key, "1").await;
+    let edits = [(&*key, &1_i64.to_be_bytes()[..])];
+    let ((), results) = tokio::join!(lose_reply(), batch(&cluster, "larder.increment", &edits));
     assert_eq!(results, [Some(Err(ErrorKind::Indeterminate))]);
-    assert_eq!(text(&cluster.get(0, &key).await.unwrap()), "2");
+    cluster.assert_read(0..1, &key, "2").await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn owner_skips_the_edits_of_a_batch_that_would_wait_or_fail() {
-    let (cluster, _) = start(&GroupConfig::default()).await;
+    let (cluster, _) = start(Cluster::of(3)).await;
     cluster.nodes.iter().for_each(|node| node.add_editor(Arc::new(Append)));
-    let keys = Vec::from_iter(names(100).into_iter().filter(|key| cluster.owner(key) == 0).take(6));
+    let keys = cluster.keys_owned_by(0, 6);
     let (own_key, large) = (cluster.key_owned_by(1), vec![b'x'; 40 << 10]);
     cluster.put(0, &keys[1], "hot").await.unwrap();
     make_hot(&cluster, &keys[1], &[2]).await;
@@ -225,7 +226,7 @@ async fn owner_skips_the_edits_of_a_batch_that_would_wait_or_fail() {
 
 #[tokio::test(start_paused = true)]
 async fn ordered_batch_ends_with_the_first_edit_that_is_skipped() {
-    let (cluster, key) = start(&GroupConfig::default()).await;
+    let (cluster, key) = start(Cluster::of(3)).await;
     cluster.nodes[0].add_editor(Arc::new(Append));
     let edits = [(&*key, &b"a"[..]), (&key, b"b"), (&key, b"fail"), (&key, b"c")];
     let outcomes = edit_at_owner(&cluster.groups[1], "append", &edits, EditOrder::AsGiven, TIMEOUT).await;
@@ -249,7 +250,7 @@ impl Editor for Slow {
 
 #[tokio::test(start_paused = true)]
 async fn owner_skips_the_rest_of_a_slow_batch() {
-    let (cluster, key) = start(&GroupConfig::default()).await;
+    let (cluster, key) = start(Cluster::of(3)).await;
     cluster.nodes[0].add_editor(Arc::new(Slow));
     let done = || Some(Ok(Bytes::new()));
     assert_eq!(batch(&cluster, "slow", &[(&*key, &[][..]); 4]).await, [done(), done(), None, None]);
@@ -257,7 +258,7 @@ async fn owner_skips_the_rest_of_a_slow_batch() {
 
 #[tokio::test(start_paused = true)]
 async fn batch_has_no_effect_at_an_older_or_unreachable_owner() {
-    let (cluster, key) = start(&GroupConfig::default()).await;
+    let (cluster, key) = start(Cluster::of(3)).await;
     let edits = [(&*key, &1_i64.to_be_bytes()[..])];
     cluster.withhold(0, |call| matches!(call, ControlCall::Edit(_))).reject();
     assert_eq!(batch(&cluster, "larder.increment", &edits).await, [None]);
@@ -267,7 +268,7 @@ async fn batch_has_no_effect_at_an_older_or_unreachable_owner() {
 
 #[tokio::test(start_paused = true)]
 async fn caller_that_stops_polling_does_not_block_the_key() {
-    let (cluster, key) = start(&GroupConfig::default()).await;
+    let (cluster, key) = start(Cluster::of(3)).await;
     cluster.put(0, &key, "0").await.unwrap();
     make_hot(&cluster, &key, &[1]).await;
     let mut stalled = Box::pin(increment(&cluster, 0, &key));
@@ -277,7 +278,8 @@ async fn caller_that_stops_polling_does_not_block_the_key() {
 
 #[tokio::test(start_paused = true)]
 async fn failed_edit_changes_nothing() {
-    let (cluster, key) = start(&GroupConfig { value_len_max: 32, ..GroupConfig::default() }).await;
+    let (cluster, key) =
+        start(Cluster::of(3).config(&GroupConfig { value_len_max: 32, ..GroupConfig::default() })).await;
     assert!(append(&cluster, 0, &key, "x").await.unwrap_err().message().contains("add_editor"));
     cluster.nodes.iter().for_each(|node| node.add_editor(Arc::new(Append)));
     for index in [0, 1] {
@@ -290,20 +292,16 @@ async fn failed_edit_changes_nothing() {
         assert!(append(&cluster, index, &key, &"x".repeat(32)).await.unwrap_err().is_too_large());
         cluster.assert_read(0..3, &key, "v").await;
     }
-    assert!(
-        increment(&Cluster::of(1).loading().start().await, 0, "k")
-            .await
-            .unwrap_err()
-            .message()
-            .contains("has an origin")
-    );
+    let loading = Cluster::of(1).loading().start().await;
+    assert!(increment(&loading, 0, "k").await.unwrap_err().message().contains("has an origin"));
 }
 
 #[tokio::test(start_paused = true)]
 async fn requesters_edit_exactly_for_an_owner_without_the_editor() {
-    let (cluster, key) = start(&GroupConfig { ttl: Some(MINUTE), ..GroupConfig::default() }).await;
+    let (cluster, key) =
+        start(Cluster::of(3).config(&GroupConfig { ttl: Some(MINUTE), ..GroupConfig::default() })).await;
     cluster.nodes[1..].iter().for_each(|node| node.add_editor(Arc::new(Append)));
-    let values = join_all((0..300).map(|number| append(&cluster, 1 + number % 3, &key, "x"))).await;
+    let values = join_all((0..300).map(|number| append(&cluster, 1 + number % 2, &key, "x"))).await;
     let mut lens: Vec<usize> = values.into_iter().map(|value| value.unwrap().len()).collect();
     lens.sort_unstable();
     assert!(lens.into_iter().eq(1..=300));
@@ -316,7 +314,7 @@ async fn requesters_edit_exactly_for_an_owner_without_the_editor() {
 
 #[tokio::test(start_paused = true)]
 async fn edit_with_results_too_large_for_a_reply_is_applied_once() {
-    let (cluster, key) = start(&GroupConfig::default()).await;
+    let (cluster, key) = start(Cluster::of(3)).await;
     cluster.nodes.iter().for_each(|node| node.add_editor(Arc::new(Append)));
     let steps = "x".repeat(1 << 20);
     assert!(append(&cluster, 1, &key, &steps).await.unwrap() == steps);
@@ -325,8 +323,9 @@ async fn edit_with_results_too_large_for_a_reply_is_applied_once() {
 
 #[tokio::test(start_paused = true)]
 async fn edits_beyond_their_share_of_a_link_wait() {
-    let (cluster, key) = start(&GroupConfig::default()).await;
+    let (cluster, key) = start(Cluster::of(3)).await;
     let filter = cluster.withhold(0, |call| matches!(call, ControlCall::Edit(_)));
+    filter.take_call_count();
     let free_link = async {
         sleep(10 * LATENCY).await;
         filter.disable();
@@ -356,33 +355,30 @@ impl Editor for Spin {
 
 #[tokio::test]
 async fn other_tasks_overtake_a_backlog_of_slow_edits() {
-    let config = GroupConfig { hot_lease: Duration::ZERO, ..GroupConfig::default() };
-    let (cluster, spin) = (Cluster::start(1, &config, FakeOrigin::new(1), None), Arc::new(Spin::default()));
-    cluster.nodes[0].add_editor(spin.clone());
-    let edit = async |key: String| cluster.groups[0].edits().edit(&to_key(&key), "spin", Bytes::new(), MINUTE).await.unwrap();
+    let spin = Arc::new(Spin::default());
+    let cluster = single_node(spin.clone()).await;
+    let edits = cluster.groups[0].edits();
+    let edit = async |key: String| edits.edit(&to_key(&key), "spin", Bytes::new(), MINUTE).await.unwrap();
     let other_task = async { tokio::spawn(async move { spin.0.load(Relaxed) }).await.unwrap() };
-    let edits = tokio::task::unconstrained(join_all(names(100).into_iter().map(edit)));
+    let edits = tokio::task::unconstrained(join_all(numbered_keys(100).into_iter().map(edit)));
     let (_, runs_before) = tokio::join!(edits, other_task);
     assert!(runs_before < 100);
 }
 
 #[tokio::test(start_paused = true)]
 async fn slow_edits_in_place_share_the_limit_of_editors_and_leave_the_rest_to_the_queue() {
-    let config = GroupConfig { hot_lease: Duration::ZERO, ..GroupConfig::default() };
-    let cluster = Cluster::start(1, &config, FakeOrigin::new(1), None);
+    let cluster = single_node(Arc::new(Append)).await;
     let edit = async |key: String| {
         let slow = Replace { run_time: Duration::from_millis(1), ..Replace::new(&key, "v") };
         replace_here(&cluster.groups[0], &mut [slow]).await
     };
-    let outcomes = tokio::task::unconstrained(join_all(names(30).into_iter().map(edit))).await;
+    let outcomes = tokio::task::unconstrained(join_all(numbered_keys(30).into_iter().map(edit))).await;
     assert_eq!(outcomes.iter().flatten().flatten().count(), 16);
 }
 
 #[tokio::test]
 async fn edit_that_outlasts_its_deadline_has_no_effect() {
-    let config = GroupConfig { hot_lease: Duration::ZERO, ..GroupConfig::default() };
-    let cluster = Cluster::start(1, &config, FakeOrigin::new(1), None);
-    cluster.nodes[0].add_editor(Arc::new(Append));
+    let cluster = single_node(Arc::new(Append)).await;
     let error = cluster.groups[0].edits().edit(&to_key("k"), "append", "a".into(), Duration::ZERO).await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::TimedOut);
     assert_eq!(append(&cluster, 0, "k", "b").await.unwrap(), "b");

@@ -1,18 +1,10 @@
 //! Writes to an origin that modifies the values that it stores.
 
-use std::{future::pending, sync::Arc, time::Duration};
+use std::future::pending;
 
-use futures_util::future::BoxFuture;
-use larder_core::{
-    Change, ErrorKind, Group, GroupConfig, Key, LoadError, LoadRequest, Loaded, Loader, Store, Update, UpdateError,
-    Value,
-    peer::Condition,
-    store::Tags,
-    testing::{fake_peer::FakeNetwork, fake_records::FakeRecords, fake_store::FakeStore, origin::FakeOrigin},
-};
-use tokio::time::{Instant, sleep};
+use larder_core::{Change, Key, Store, Update, UpdateError, store::Tags, testing::fake_store::FakeStore};
 
-use crate::{Cluster, TIMEOUT};
+use crate::*;
 
 const ORIGINS_TTL: Duration = Duration::from_secs(60);
 
@@ -22,6 +14,23 @@ fn described(text: &'static str, content_type: &str, tags: &[&str]) -> Value {
 
 /// Returns what it was given in capitals. It can't return `fail` and `hang`, and describes `own` and `secret`.
 struct ShoutingOrigin(FakeStore);
+
+impl ShoutingOrigin {
+    fn new() -> Arc<Self> {
+        Arc::new(Self(FakeStore::new(1)))
+    }
+
+    fn writer(self: &Arc<Self>, reads_back: bool) -> Arc<dyn Store> {
+        if reads_back { self.clone() } else { Arc::new(self.0.clone()) }
+    }
+
+    /// Stores a value without going through the cache.
+    async fn set(&self, cluster: &Cluster, key: &'static str, value: &'static str) {
+        let (key, change) = (Key::new(key).unwrap(), Change::Put(value.into()));
+        let (version, deadline) = (cluster.nodes[0].identity().next_version(), Instant::now() + TIMEOUT);
+        self.update(Update { key, change, version, idempotency_key: None, deadline }).await.unwrap();
+    }
+}
 
 impl Store for ShoutingOrigin {
     fn update(&self, update: Update) -> BoxFuture<'_, Result<(), UpdateError>> {
@@ -47,27 +56,31 @@ impl Loader for ShoutingOrigin {
     }
 }
 
+/// Lets the group load with `loader`, and write through to `store`.
+pub(crate) fn writing_through(
+    nodes: ClusterBuilder,
+    config: GroupConfig,
+    loader: Arc<dyn Loader>,
+    store: Arc<dyn Store>,
+) -> ClusterBuilder {
+    nodes.groups(move |node| node.open_group_through("g", config.clone(), loader.clone(), store.clone()))
+}
+
 /// Returns a cluster, and the group on the owner of `k` and on another node.
-fn start() -> (Cluster, Group, Group) {
-    let origin = Arc::new(ShoutingOrigin(FakeStore::new(1)));
-    let cluster = Cluster::with_groups(&FakeNetwork::default(), 2, FakeOrigin::new(1), |node| {
-        node.open_group_through(
-            "g",
-            GroupConfig { ttl_jitter: 0.0, ..GroupConfig::default() },
-            origin.clone(),
-            origin.clone(),
-        )
-    });
+async fn start() -> (Cluster, Group, Group) {
+    let origin = ShoutingOrigin::new();
+    let config = GroupConfig { ttl_jitter: 0.0, ..GroupConfig::default() };
+    let cluster = writing_through(Cluster::of(2), config, origin.clone(), origin).start().await;
+    sleep(SECOND).await;
     let [owner, other] = [cluster.owner("k"), cluster.stand_in("k")].map(|index| cluster.groups[index].clone());
     (cluster, owner, other)
 }
 
 #[tokio::test(start_paused = true)]
 async fn put_caches_the_origins_bytes_with_its_own_metadata() {
-    let ((_cluster, owner, other), ttl) = (start(), Some(Duration::from_secs(7)));
-    let value = |text: &'static str| {
-        Value::from(text).with_content_type("text/plain").with_tag_list(super::marks::many_tags_ending_in("t"))
-    };
+    let (_cluster, owner, other) = start().await;
+    let ttl = Some(7 * SECOND);
+    let value = |text| Value::from(text).with_content_type("text/plain").with_tag_list(many_tags_ending_in("t"));
     other.put("k", value("fig"), ttl, Condition::Always, TIMEOUT).await.unwrap();
     let hit = owner.get_now(b"k").unwrap();
     assert_eq!((hit.value, hit.ttl_left), (Some(value("FIG")), ttl));
@@ -75,20 +88,15 @@ async fn put_caches_the_origins_bytes_with_its_own_metadata() {
 
 #[tokio::test(start_paused = true)]
 async fn written_value_is_served_in_an_outage_but_never_past_the_ttl_of_its_put() {
-    const TTL: Duration = Duration::from_secs(60);
+    const TTL: Duration = Duration::from_secs(5);
     for reads_back in [false, true] {
-        let store = Arc::new(ShoutingOrigin(FakeStore::new(1)));
-        let writer: Arc<dyn Store> = if reads_back { store.clone() } else { Arc::new(store.0.clone()) };
+        let origin = ShoutingOrigin::new();
         let config = GroupConfig { ttl: Some(TTL), stale_if_error: 10 * TTL, ..GroupConfig::default() };
-        let cluster = Cluster::with_groups(&FakeNetwork::default(), 2, FakeOrigin::new(1), |node| {
-            node.open_group_through("g", config.clone(), store.clone(), writer.clone())
-        });
+        let cluster = writing_through(Cluster::of(2), config, origin.clone(), origin.writer(reads_back)).start().await;
         for (key, ttl) in [("lasting", None), ("expiring", Some(TTL))] {
             let group = &cluster.groups[cluster.stand_in(key)];
             group.put(key, Value::from("A"), ttl, Condition::Always, TIMEOUT).await.unwrap();
-            let (key, change) = (Key::new(key).unwrap(), Change::Put("fail".into()));
-            let (version, deadline) = (cluster.nodes[0].identity().next_version(), Instant::now() + TIMEOUT);
-            store.update(Update { key, change, version, idempotency_key: None, deadline }).await.unwrap();
+            origin.set(&cluster, key, "fail").await;
         }
         sleep(2 * TTL).await;
         let get = async |key| cluster.get(cluster.stand_in(key), key).await;
@@ -113,9 +121,8 @@ impl Loader for StrictOrigin {
 #[tokio::test(start_paused = true)]
 async fn written_value_is_not_served_stale_if_the_origin_has_had_no_say() {
     let config = GroupConfig { ttl: Some(ORIGINS_TTL), stale_if_error: 10 * ORIGINS_TTL, ..GroupConfig::default() };
-    let cluster = Cluster::with_groups(&FakeNetwork::default(), 1, FakeOrigin::new(1), |node| {
-        node.open_group_through("g", config.clone(), Arc::new(StrictOrigin), Arc::new(FakeStore::new(1)))
-    });
+    let store = Arc::new(FakeStore::new(1));
+    let cluster = writing_through(Cluster::of(1), config, Arc::new(StrictOrigin), store).start().await;
     cluster.put(0, "k", "A").await.unwrap();
     sleep(2 * ORIGINS_TTL).await;
     assert_eq!(cluster.get(0, "k").await.unwrap_err().kind(), ErrorKind::Origin);
@@ -124,7 +131,7 @@ async fn written_value_is_not_served_stale_if_the_origin_has_had_no_say() {
 /// HTTP answers 304 to a client that names the cached version, so that client must have the cached bytes.
 #[tokio::test(start_paused = true)]
 async fn get_has_the_version_of_a_put_only_if_it_has_its_bytes() {
-    let (_cluster, _, other) = start();
+    let (_cluster, _, other) = start().await;
     for (text, is_stored_as_put) in [("FIG", true), ("fig", false)] {
         let put = other.put("k", text.into(), None, Condition::Always, TIMEOUT).await.unwrap();
         let got = other.get("k", TIMEOUT).await.unwrap().version;
@@ -134,7 +141,7 @@ async fn get_has_the_version_of_a_put_only_if_it_has_its_bytes() {
 
 #[tokio::test(start_paused = true)]
 async fn version_of_a_revised_put_meets_a_condition_until_the_next_write() {
-    let (_cluster, _, other) = start();
+    let (_cluster, _, other) = start().await;
     let put = async |condition| other.put("k", "fig".into(), None, condition, TIMEOUT).await.map(Option::unwrap);
     let first = put(Condition::Always).await.unwrap();
     put(Condition::IfVersion(first)).await.unwrap();
@@ -145,7 +152,7 @@ async fn version_of_a_revised_put_meets_a_condition_until_the_next_write() {
 
 #[tokio::test(start_paused = true)]
 async fn put_that_cannot_be_read_back_is_acknowledged_and_leaves_nothing_cached() {
-    let (_cluster, owner, other) = start();
+    let (_cluster, owner, other) = start().await;
     for text in ["fig", "fail", "fig", "hang", "fig", "secret"] {
         other.put("k", text.into(), None, Condition::Always, TIMEOUT).await.unwrap();
         assert_eq!(owner.get_now(b"k").is_some(), text == "fig");
@@ -154,41 +161,32 @@ async fn put_that_cannot_be_read_back_is_acknowledged_and_leaves_nothing_cached(
 
 #[tokio::test(start_paused = true)]
 async fn origins_content_type_tags_and_ttl_survive_the_puts() {
-    let (_cluster, owner, other) = start();
+    let (_cluster, owner, other) = start().await;
     for (ttl, expected) in [(None, ORIGINS_TTL), (Some(2 * ORIGINS_TTL), ORIGINS_TTL), (Some(TIMEOUT), TIMEOUT)] {
         other.put("k", described("own", "text/plain", &["put"]), ttl, Condition::Always, TIMEOUT).await.unwrap();
         let hit = owner.get_now(b"k").unwrap();
-        assert_eq!(
-            (hit.value, hit.ttl_left),
-            (Some(described("OWN", "text/html", &["origin", "put"])), Some(expected))
-        );
+        assert_eq!(hit.value, Some(described("OWN", "text/html", &["origin", "put"])));
+        assert_eq!(hit.ttl_left, Some(expected));
     }
 }
 
-/// Returns a single node that writes behind, and its disk.
-fn start_behind(reads_back: bool) -> (Cluster, FakeRecords) {
-    let origin = Arc::new(ShoutingOrigin(FakeStore::new(1)));
-    let writer: Arc<dyn Store> = if reads_back { origin.clone() } else { Arc::new(origin.0.clone()) };
-    start_behind_at(&origin, &writer)
-}
-
-fn start_behind_at(origin: &Arc<ShoutingOrigin>, writer: &Arc<dyn Store>) -> (Cluster, FakeRecords) {
-    let disk = FakeRecords::new();
-    let cluster = Cluster::with_groups(&FakeNetwork::default(), 1, FakeOrigin::new(1), |node| {
-        node.set_records(Arc::new(disk.clone()), false)?;
-        tokio::spawn(node.clone().keep_records());
-        node.open_group_behind("g", GroupConfig::default(), origin.clone(), writer.clone(), TIMEOUT)
-    });
-    (cluster, disk)
+/// Returns a single node that writes behind, and its origin.
+async fn start_behind(reads_back: bool) -> (Cluster, Arc<ShoutingOrigin>) {
+    let origin = ShoutingOrigin::new();
+    let loader = origin.clone();
+    let open = move |node: &Node| {
+        node.open_group_behind("g", GroupConfig::default(), loader.clone(), loader.writer(reads_back), TIMEOUT)
+    };
+    (Cluster::of(1).write_behind().groups(open).start().await, origin)
 }
 
 #[tokio::test(start_paused = true)]
 async fn flushed_put_is_replaced_by_what_the_origin_serves() {
     for (reads_back, expected) in [(true, "FIG"), (false, "fig")] {
-        let (cluster, disk) = start_behind(reads_back);
+        let (cluster, _) = start_behind(reads_back).await;
         cluster.put(0, "k", "fig").await.unwrap();
         cluster.assert_read(0..1, "k", "fig").await;
-        disk.flush().await.unwrap();
+        cluster.flush(&[0]).await;
         cluster.assert_read(0..1, "k", expected).await;
     }
 }
@@ -196,9 +194,9 @@ async fn flushed_put_is_replaced_by_what_the_origin_serves() {
 #[tokio::test(start_paused = true)]
 async fn version_of_a_flushed_put_stays_valid_if_the_origin_has_its_bytes() {
     for (text, is_stored_as_put) in [("FIG", true), ("fig", false)] {
-        let (cluster, disk) = start_behind(true);
+        let (cluster, _) = start_behind(true).await;
         let version = cluster.put(0, "k", text).await.unwrap().unwrap();
-        disk.flush().await.unwrap();
+        cluster.flush(&[0]).await;
         let next = cluster.groups[0].put("k", "plum".into(), None, Condition::IfVersion(version), TIMEOUT).await;
         assert_eq!(next.is_ok(), is_stored_as_put, "{text}: {next:?}");
     }
@@ -208,10 +206,10 @@ async fn version_of_a_flushed_put_stays_valid_if_the_origin_has_its_bytes() {
 async fn flushed_put_keeps_its_ttl_and_its_tags() {
     let ttl = Duration::from_secs(7);
     for (put_ttl, tags) in [(Some(ttl), &[][..]), (None, &["put"]), (Some(ttl), &["put"])] {
-        let (cluster, disk) = start_behind(true);
+        let (cluster, _) = start_behind(true).await;
         let group = &cluster.groups[0];
         group.put("k", described("fig", "text/plain", tags), put_ttl, Condition::Always, TIMEOUT).await.unwrap();
-        disk.flush().await.unwrap();
+        cluster.flush(&[0]).await;
         sleep(Duration::from_secs(2)).await;
         let answer = group.get("k", TIMEOUT).await.unwrap();
         assert_eq!(answer.value, Some(described("FIG", "text/plain", tags)));
@@ -221,25 +219,21 @@ async fn flushed_put_keeps_its_ttl_and_its_tags() {
 
 #[tokio::test(start_paused = true)]
 async fn slow_read_back_does_not_delay_the_flushes() {
-    let (cluster, disk) = start_behind(true);
+    let (cluster, _) = start_behind(true).await;
     cluster.groups[0].put("k", "hang".into(), Some(ORIGINS_TTL), Condition::Always, TIMEOUT).await.unwrap();
     let start = Instant::now();
-    disk.flush().await.unwrap();
+    cluster.flush(&[0]).await;
     assert!(start.elapsed() < Duration::from_secs(1));
 }
 
 #[tokio::test(start_paused = true)]
 async fn next_load_gets_the_tags_of_a_put_that_could_not_be_read_back() {
-    let origin = Arc::new(ShoutingOrigin(FakeStore::new(1)));
-    let writer: Arc<dyn Store> = origin.clone();
-    let (cluster, disk) = start_behind_at(&origin, &writer);
+    let (cluster, origin) = start_behind(true).await;
     let group = &cluster.groups[0];
     group.put("k", described("fail", "text/plain", &["put"]), None, Condition::Always, TIMEOUT).await.unwrap();
-    disk.flush().await.unwrap();
+    cluster.flush(&[0]).await;
     sleep(TIMEOUT).await;
-    let (key, change) = (Key::new("k").unwrap(), Change::Put("fig".into()));
-    let (version, deadline) = (cluster.nodes[0].identity().next_version(), Instant::now() + TIMEOUT);
-    origin.update(Update { key, change, version, idempotency_key: None, deadline }).await.unwrap();
+    origin.set(&cluster, "k", "fig").await;
     for expected in [described("FIG", "text/plain", &["put"]), Value::from("FIG")] {
         assert_eq!(group.get("k", TIMEOUT).await.unwrap().value, Some(expected));
         group.invalidate("k", TIMEOUT).await.unwrap();

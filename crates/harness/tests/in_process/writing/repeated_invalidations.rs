@@ -1,13 +1,16 @@
 //! A node repeats an invalidation until it has arrived, and a late one removes nothing newer (T5 to T7).
 
 use futures_util::FutureExt;
-use larder_core::{ErrorKind, Key, group::MARKS_AT_ONCE_MAX, internal::INVALIDATION_BACKLOG_MAX};
-use tokio::time::{Instant, sleep};
+use larder_core::{
+    Key,
+    claim::ControlReply,
+    group::{Fill, MARKS_AT_ONCE_MAX},
+    internal::INVALIDATION_BACKLOG_MAX,
+    version::HybridTime,
+};
 
-use super::marks::{cluster_with_skewed_clock, has_value, put};
+use super::marks::{cluster_with_skewed_clock, has_value, put, tagged};
 use crate::*;
-
-const SECOND: Duration = Duration::from_secs(1);
 
 #[derive(Clone, Copy, Debug)]
 pub(super) enum By {
@@ -28,9 +31,15 @@ impl By {
     }
 }
 
-/// Also returns a key of node 1, which has an outdated value if there is an origin, and otherwise one with the tag `t`.
+/// The list is static, so that an unreachable member is not excluded (Q4).
 pub(super) async fn three_nodes(has_origin: bool) -> (Cluster, String) {
-    let cluster = cluster_with_joiner(3, has_origin, &GroupConfig::default()).await;
+    three_nodes_with(Discovery::Static, has_origin).await
+}
+
+/// Also returns a key of node 1, which has an outdated value if there is an origin, and otherwise one with the tag `t`.
+pub(super) async fn three_nodes_with(discovery: Discovery, has_origin: bool) -> (Cluster, String) {
+    let nodes = Cluster::of(3).discovery(discovery);
+    let cluster = if has_origin { nodes.loading() } else { nodes }.start().await;
     sleep(SECOND).await;
     let key = cluster.key_owned_by(1);
     if has_origin {
@@ -47,10 +56,16 @@ pub(super) async fn wait_for_delivery(cluster: &Cluster) {
     wait_until(2 * TIMEOUT, || cluster.groups[0].courier().stats().pending == 0).await;
 }
 
-/// Invalidates through node 0 while node 1 pauses for two seconds.
+/// Ends the hold of node 1. Only a repeat can bring it the requests that were held.
+fn release_without_requests(cluster: &Cluster) {
+    cluster.break_connections(1);
+    cluster.release(1);
+}
+
+/// Invalidates through node 0 while node 1 pauses for two seconds. The attempts from that time are lost.
 pub(super) async fn invalidate_during_pause(cluster: &Cluster, by: By, key: &str) {
     cluster.hold(1);
-    let resume = sleep(2 * SECOND).map(|()| cluster.release(1));
+    let resume = sleep(2 * SECOND).map(|()| release_without_requests(cluster));
     tokio::join!(by.invalidate(&cluster.groups[0], key, TIMEOUT), resume).0.unwrap();
 }
 
@@ -78,7 +93,7 @@ async fn invalidation_arrives_after_its_deadline_or_its_cancellation() {
         }
         sleep(20 * SECOND).await;
         assert_eq!(cluster.groups[0].courier().stats().pending, 1);
-        cluster.release(1);
+        release_without_requests(&cluster);
         wait_for_delivery(&cluster).await;
         cluster.assert_read(0..3, &key, &format!("{key}=1")).await;
     }
@@ -115,7 +130,7 @@ async fn repeat_that_keeps_an_edited_value_is_not_acknowledged() {
     let edit = async {
         sleep(2 * SECOND).await;
         cluster.groups[1].increment(&Key::copy_from(key.as_bytes()).unwrap(), 1, None, TIMEOUT).await.unwrap();
-        cluster.release(1);
+        release_without_requests(&cluster);
     };
     let (result, ()) = tokio::join!(cluster.groups[0].invalidate(&key, TIMEOUT), edit);
     assert!(result.unwrap_err().message().contains("keeps the newer value"));
@@ -125,9 +140,8 @@ async fn repeat_that_keeps_an_edited_value_is_not_acknowledged() {
 #[tokio::test(start_paused = true)]
 async fn repeat_judges_a_value_with_a_new_ttl_by_when_its_content_was_written() {
     for (is_edited, moves) in [(false, false), (false, true), (true, false), (true, true)] {
-        let (mut cluster, mut mesh) = (Cluster::of(0).start().await, Mesh::new(1));
-        start_three(&mut cluster, &mut mesh).await;
-        let name = (0..).map(|number| format!("k{number}")).find(|key| cluster.roles(key) == [1, 2, 0]).unwrap();
+        let cluster = Cluster::of(3).discovery(Discovery::Static).start().await;
+        let name = cluster.key_on(1, 2);
         let key = Key::copy_from(name.as_bytes()).unwrap();
         for _ in 0..2 {
             cluster.groups[2].increment(&key, 1, None, TIMEOUT).await.unwrap();
@@ -153,27 +167,59 @@ async fn repeat_judges_a_value_with_a_new_ttl_by_when_its_content_was_written() 
     }
 }
 
+/// Cuts node 1 off, and returns a key whose value there has a later time than the other nodes have seen.
+async fn value_from_a_fast_clock() -> (Cluster, String) {
+    let cluster = cluster_with_skewed_clock().await;
+    sleep(TIMEOUT).await;
+    let key = cluster.key_owned_by(1);
+    cluster.cut_off(1);
+    sleep(SECOND / 10).await;
+    let version = cluster.put(1, &key, "old").await.unwrap().unwrap();
+    assert!(cluster.nodes[0].identity().reading().wall_ms() + 50 < version.reading().wall_ms());
+    (cluster, key)
+}
+
 #[tokio::test(start_paused = true)]
 async fn repeat_removes_a_value_that_a_fast_clock_has_stamped() {
     for by in [By::Key, By::Group] {
-        let cluster = cluster_with_skewed_clock().await;
-        sleep(2 * TIMEOUT).await;
-        let key = cluster.key_owned_by(1);
-        cluster.put(1, &key, "old").await.unwrap();
+        let (cluster, key) = value_from_a_fast_clock().await;
+        cluster.reconnect(1);
         invalidate_during_pause(&cluster, by, &key).await;
         assert!(!has_value(&cluster, 1, &key).await, "{by:?}");
     }
+}
+
+/// The repeat estimates what the owner's clock showed at the first attempt, which is too early by the reply's transit.
+#[tokio::test(start_paused = true)]
+async fn repeated_invalidation_covers_a_fill_that_began_in_the_same_millisecond() {
+    let cluster = Cluster::of(2).start().await;
+    sleep(2 * SECOND + SECOND / 4).await;
+    let key = cluster.key_owned_by(1);
+    // The owner has been busy in this millisecond, so its ticket gets a later timestamp than the invalidation.
+    let busy = HybridTime::from_bits((cluster.nodes[1].clock().wall_ms() << 16) + 1_000);
+    cluster.nodes[1].identity().observe(busy).unwrap();
+    let fill = cluster.groups[1].get_or_ticket(&key, TIMEOUT, TIMEOUT).await.unwrap();
+    let Fill::Ticket(ticket) = fill else { panic!("the key has a value") };
+    assert!(cluster.nodes[0].identity().next_version().reading() < busy);
+
+    let owner = cluster.withhold(1, |call| matches!(call, ControlCall::Clock | ControlCall::Raise { .. }));
+    owner.reject();
+    let answer_late = async {
+        sleep(SECOND / 100).await;
+        let _in_transit = owner.hold_next_reply(|reply| matches!(reply, ControlReply::Clock { .. }));
+        owner.disable();
+        sleep(SECOND / 2).await;
+    };
+    tokio::join!(cluster.groups[0].invalidate_tags(&["t"], TIMEOUT), answer_late).0.unwrap();
+    assert!(!ticket.fill(tagged("old", &["t"]), None).await.unwrap());
+    assert!(!has_value(&cluster, 1, &key).await);
 }
 
 /// The repeat can't tell such a value from one that the caller has put after its invalidation failed.
 #[tokio::test(start_paused = true)]
 async fn only_a_new_invalidation_removes_a_value_that_is_stamped_after_the_failure() {
     for by in [By::Key, By::Group] {
-        let cluster = cluster_with_skewed_clock().await;
-        sleep(2 * TIMEOUT).await;
-        let key = cluster.key_owned_by(1);
-        cluster.block(1);
-        cluster.put(1, &key, "old").await.unwrap();
+        let (cluster, key) = value_from_a_fast_clock().await;
         by.invalidate(&cluster.groups[0], &key, SECOND).await.unwrap_err();
         cluster.reconnect(1);
         wait_for_delivery(&cluster).await;
@@ -193,10 +239,9 @@ async fn repeat_is_not_acknowledged_while_the_first_attempt_can_arrive() {
 
 #[tokio::test(start_paused = true)]
 async fn repeat_follows_the_entry_to_its_next_owner() {
-    let (mut cluster, mut mesh) = (Cluster::of(0).start().await, Mesh::new(1));
-    start_three(&mut cluster, &mut mesh).await;
-    let mut keys = (0..).map(|number| format!("k{number}")).filter(|key| cluster.roles(key) == [1, 2, 0]);
-    let [key, other] = [(); 2].map(|()| keys.next().unwrap());
+    let cluster = Cluster::of(3).discovery(Discovery::Static).start().await;
+    let key = cluster.key_on(1, 2);
+    let other = key_where(|other| other != key && cluster.roles(other) == [1, 2, 0]);
     put(&cluster, &key, &[]).await;
     put(&cluster, &other, &[]).await;
     cluster.cut(0, 1);
@@ -264,19 +309,10 @@ async fn stopping_node_waits_for_its_backlog() {
     assert!(!has_value(&cluster, 1, &key).await);
 }
 
-async fn start_three(cluster: &mut Cluster, mesh: &mut Mesh) {
-    for _ in 0..3 {
-        mesh.add_node(cluster, listed(&[0, 1, 2]), |node| node.open_group("g", GroupConfig::default(), None));
-    }
-    cluster.connect(&[0, 1, 2]);
-    sleep(TIMEOUT).await;
-}
-
 #[tokio::test(start_paused = true)]
 async fn minority_acknowledges_nothing_when_its_view_shrinks() {
     for by in [By::Key, By::Tag, By::Group] {
-        let (mut cluster, mut mesh) = (Cluster::of(0).start().await, Mesh::new(2));
-        start_three(&mut cluster, &mut mesh).await;
+        let cluster = Cluster::of(3).start().await;
         let [key, refused] = [1, 2].map(|owner| cluster.key_owned_by(owner));
         put(&cluster, &key, &["t"]).await;
         sleep(SECOND).await;

@@ -1,15 +1,10 @@
 //! Keys that an origin matches in spellings that the group can't list (G9).
 
-use std::sync::Arc;
+use futures_util::future::join;
+use larder_core::Key;
 
-use futures_util::future::{BoxFuture, join};
-use larder_core::{
-    GroupConfig, Key, LoadError, LoadRequest, Loaded, Loader,
-    testing::{fake_peer::FakeNetwork, origin::FakeOrigin, table::FakeTable},
-};
-use tokio::time::sleep;
-
-use crate::{Cluster, TIMEOUT, text};
+use super::read_back::writing_through;
+use crate::*;
 
 /// Ignores the case of a key, without saying how.
 struct LooseTable(FakeTable);
@@ -30,10 +25,9 @@ async fn get_joins_no_load_from_before_a_write_in_another_spelling() {
     for asker in 0..2 {
         let table = FakeTable::new();
         table.set("k", "old");
-        let cluster = Cluster::with_groups(&FakeNetwork::default(), 2, FakeOrigin::new(1), |node| {
-            let loader = Arc::new(LooseTable(table.clone()));
-            node.open_group_through("g", GroupConfig::default(), loader, Arc::new(table.clone()))
-        });
+        let loader = Arc::new(LooseTable(table.clone()));
+        let cluster =
+            writing_through(Cluster::of(2), GroupConfig::default(), loader, Arc::new(table.clone())).start().await;
         table.pause_loads();
         let get_after_write = async {
             table.wait_for_loads(1).await;
