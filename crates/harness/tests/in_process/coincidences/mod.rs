@@ -4,11 +4,4 @@
 mod behind;
 mod splits;
 
-use larder_core::{ErrorKind, claim::ControlCall};
-use tokio::time::sleep;
-
-use crate::{
-    recovery::{FAILOVER_WAIT, disk_full_error, is_forget, serve_only},
-    replicated::{disks, start_nodes},
-    *,
-};
+use crate::{replicated::*, *};

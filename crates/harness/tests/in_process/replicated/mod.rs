@@ -3,134 +3,169 @@
 
 mod failover;
 mod large_values;
-pub(crate) mod renames;
+mod renames;
 mod restarts;
 mod transfers;
 mod writes;
 
 use larder_core::{
-    ErrorKind, MemberState, Value, Version,
-    behind::{Holder, Record, Records},
-    group::WriteOptions,
-    peer::{Condition, WriteOp},
+    behind::{Holder, Records, RecordsCall, RecordsOp},
+    claim::{ControlMessage, ControlReply},
     testing::{fake_records::FakeRecords, table::FakeWriteMode},
 };
-use tokio::time::{sleep, timeout};
 
-use super::*;
+use crate::*;
 
-pub(super) fn disks(count: usize) -> Vec<FakeRecords> {
-    (0..count).map(|_| FakeRecords::new()).collect()
+/// Enough simulated time for nodes to replace an unresponsive member.
+pub(crate) const FAILOVER_WAIT: Duration = Duration::from_secs(10);
+
+/// Starts nodes that write behind. Also returns them in the order in which they would own `k`.
+pub(crate) async fn start<const COUNT: usize>(nodes: ClusterBuilder) -> (Cluster, [usize; COUNT]) {
+    (nodes.write_behind().start().await, succession())
 }
 
-/// Creates one node per disk and runs the first `up` of them.
-pub(super) async fn start_nodes(disks: Vec<FakeRecords>, table: &FakeTable, up: usize) -> WriteBehindCluster {
-    let mut behind = idle_nodes(disks, table, false);
-    for index in up..behind.disks.len() {
-        behind.cluster.block(index);
-    }
-    for node in &behind.cluster.nodes[..up] {
-        behind.cluster.claim_tasks.push(tokio::spawn(node.clone().claim_slots()).abort_handle());
-    }
-    if up == behind.disks.len() {
-        behind.cluster.wait_until_settled().await;
-    }
-    behind
+/// Returns the owner of `k`, its stand-in, the node that would own it without these two, and so on.
+pub(crate) fn succession<const COUNT: usize>() -> [usize; COUNT] {
+    let placement = placement_among(COUNT);
+    let mut rest = Vec::from_iter(0..COUNT);
+    [(); COUNT].map(|()| {
+        placement.set_views(&[0], &rest);
+        let owner = placement.owner("k");
+        rest.retain(|index| *index != owner);
+        owner
+    })
 }
 
-/// Creates one node per disk, whose claim tasks are not running yet. `is_fixed` selects static membership.
-pub(super) fn idle_nodes(disks: Vec<FakeRecords>, table: &FakeTable, is_fixed: bool) -> WriteBehindCluster {
-    WriteBehindCluster::with_membership(&FakeNetwork::with_claims(), disks, &GroupConfig::default(), table, is_fixed)
+/// Crashes all nodes, and describes a cluster that starts on their journals.
+pub(crate) fn next_run(cluster: &Cluster) -> ClusterBuilder {
+    (0..cluster.nodes.len()).for_each(|index| cluster.crash(index));
+    let nodes = Cluster::of(cluster.disks.len()).write_behind_on(cluster.restarted_disks());
+    nodes.table(&cluster.table).after_earlier_runs()
 }
 
-/// Starts one node per disk, with static membership.
-pub(super) async fn start_static_nodes(disks: Vec<FakeRecords>, table: &FakeTable) -> WriteBehindCluster {
-    let mut behind = idle_nodes(disks, table, true);
-    behind.cluster.settle().await;
-    behind
+pub(crate) fn next_static_run(cluster: &Cluster) -> ClusterBuilder {
+    next_run(cluster).discovery(Discovery::Static)
 }
 
-pub(super) async fn three_nodes() -> WriteBehindCluster {
-    start_nodes(disks(3), &FakeTable::new(), 3).await
+/// Starts all nodes but the `late` ones, which are listed, and stay out of reach until they [`resume`].
+pub(crate) fn start_without(nodes: ClusterBuilder, late: &[usize]) -> Cluster {
+    let cluster = nodes.start_paused();
+    cluster.resume_all_tasks();
+    late.iter().for_each(|index| suspend(&cluster, *index));
+    cluster
 }
 
-impl WriteBehindCluster {
-    /// The records of a key on a node's disk.
-    pub(super) fn records(&self, index: usize, key: &str) -> Vec<Record> {
-        let records = self.disks[index].all_records().into_iter();
-        records.filter(|record| record.id.place.key.as_bytes() == key.as_bytes()).collect()
-    }
+/// Makes a node unreachable and pauses it.
+pub(crate) fn suspend(cluster: &Cluster, index: usize) {
+    cluster.block(index);
+    cluster.pause(index);
+}
 
-    /// Returns the node index and the role (owner or replica) for each record of `key`.
-    pub(super) fn holders(&self, key: &str) -> Vec<(usize, Holder)> {
-        let records_at = |index| self.records(index, key).into_iter().map(move |record| (index, record.holder));
-        (0..self.disks.len()).flat_map(records_at).collect()
-    }
+/// Ends the suspension of one node.
+pub(crate) fn resume(cluster: &Cluster, index: usize) {
+    cluster.network.end_all(|link| link.to == index);
+    cluster.resume_tasks(index);
+}
 
-    /// Returns the disks as the next run of each node finds them.
-    pub(super) fn restarted_disks(&self) -> Vec<FakeRecords> {
-        self.disks.iter().map(FakeRecords::restarted).collect()
+/// Powers nodes off, and removes them from all lists.
+pub(crate) fn lose(cluster: &Cluster, indexes: &[usize]) {
+    for index in indexes {
+        cluster.power_off(*index);
+        cluster.unlist(*index);
     }
+}
 
-    /// Makes a node unreachable and stops its tasks.
-    pub(super) fn kill(&self, index: usize) {
-        self.cluster.block(index);
-        for task in self.cluster.claim_tasks.get(index).into_iter().chain(self.record_tasks.get(index)) {
-            task.abort();
+/// Starts one more node with this name and journal, and returns its number. It and the `peers` list each other.
+pub(crate) fn join_as(cluster: &mut Cluster, name: &str, disk: FakeRecords, peers: &[usize]) -> usize {
+    let joiner = Member::new(name, format!("n{}:1", cluster.nodes.len()));
+    let member = |index: &usize| Member::new(cluster.nodes[*index].name().clone(), format!("n{index}:1"));
+    let view = Members::new(peers.iter().map(member).chain([joiner])).unwrap();
+    cluster.disks.push(disk);
+    let index = cluster.add_node_named(name, &view);
+    cluster.change_views(peers, &view);
+    index
+}
+
+/// Opens a group that needs no recovery, for nodes that [open](open_group) `g` later.
+pub(crate) fn open_plain_group(node: &Node) -> Result<Group, Error> {
+    node.open_group("plain", GroupConfig::default(), None)
+}
+
+/// Opens a write-behind group on one node.
+pub(crate) fn open_group(cluster: &Cluster, index: usize, name: &str) -> Result<Group, Error> {
+    let table = Arc::new(cluster.table.clone());
+    cluster.nodes[index].open_group_behind(name, GroupConfig::default(), table.clone(), table, SECOND)
+}
+
+/// Hands a call about the records of `g` to a node, as if `from` had sent it.
+pub(crate) async fn send(cluster: &Cluster, from: usize, to: usize, op: RecordsOp) -> ControlReply {
+    send_call(cluster, from, to, ControlCall::Records(RecordsCall { group: "g".into(), op })).await
+}
+
+async fn send_call(cluster: &Cluster, from: usize, to: usize, call: ControlCall) -> ControlReply {
+    let sender = cluster.nodes[from].identity();
+    let request = ControlMessage::new(sender.name().clone(), sender.incarnation(), call);
+    cluster.nodes[to].service(Protocol::Grpc).control(request).await.unwrap()
+}
+
+pub(crate) fn is_records(call: &ControlCall) -> bool {
+    matches!(call, ControlCall::Records(_))
+}
+
+pub(crate) fn disk_full_error() -> Error {
+    Error::new(ErrorKind::Overloaded, "the disk is full")
+}
+
+/// Repeats a get for as long as it fails, and asserts that the first answer is `value`.
+pub(crate) async fn assert_serves(cluster: &Cluster, index: usize, key: &str, value: &str) {
+    let deadline = Instant::now() + 60 * SECOND;
+    loop {
+        match cluster.get(index, key).await {
+            Ok(answer) => return assert_eq!(text(&answer), value, "{key} at {index}"),
+            Err(error) => assert!(Instant::now() < deadline, "{key} at {index}: {error}"),
         }
+        sleep(SECOND / 100).await;
     }
+}
 
-    /// Gives the listed nodes a view that contains only them.
-    pub(super) fn shrink_view_to(&self, remaining: &[usize]) {
-        self.cluster.set_views(remaining, remaining);
-    }
+/// Asserts that a get fails with a retryable error, because the node may lack a record of the key.
+pub(crate) async fn assert_unavailable(cluster: &Cluster, index: usize, key: &str) {
+    let error = cluster.get(index, key).await.unwrap_err();
+    assert_eq!((error.kind(), error.retry_after().is_some()), (ErrorKind::OwnerUnreachable, true), "{error}");
+}
 
-    pub(super) async fn flush_all(&self, indexes: &[usize]) {
-        for index in indexes {
-            self.disks[*index].flush().await.unwrap();
-        }
-    }
+/// Waits until these nodes have recovered all records and no longer depend on departed members.
+pub(crate) async fn wait_until_recovered(cluster: &Cluster, remaining: &[usize]) {
+    let names = names_of(cluster, remaining);
+    let has_recovered = |index: &usize| cluster.disks[*index].members().as_ref() == Some(&names);
+    wait_until(60 * SECOND, || remaining.iter().all(has_recovered)).await;
+}
 
-    /// Polls a node until it returns `value` for `key`. The timeout allows for unresponsive members.
-    pub(super) async fn wait_for_value(&self, index: usize, key: &str, value: Option<&str>) {
-        let has = async {
-            loop {
-                let answer = self.cluster.get(index, key).await;
-                let has = answer.map(|answer| answer.value.map(|value| String::from_utf8_lossy(&value).into_owned()));
-                if has.is_ok_and(|has| has.as_deref() == value) {
-                    return;
-                }
-                sleep(Duration::from_millis(10)).await;
-            }
-        };
-        timeout(Duration::from_secs(60), has).await.unwrap();
-    }
+fn names_of(cluster: &Cluster, indexes: &[usize]) -> Vec<Arc<str>> {
+    let mut names = Vec::from_iter(indexes.iter().map(|index| cluster.nodes[*index].name().clone()));
+    names.sort();
+    names
+}
 
-    /// Waits until the listed nodes have recovered all records and no longer depend on departed members.
-    pub(super) async fn wait_until_recovered(&self, remaining: &[usize]) {
-        let names: Vec<Arc<str>> = remaining.iter().map(|index| self.cluster.nodes[*index].name().clone()).collect();
-        let has_recovered = |index: &usize| self.disks[*index].members().as_ref() == Some(&names);
-        wait_until(Duration::from_secs(60), || remaining.iter().all(has_recovered)).await;
+/// Writes and flushes other keys, then discards all flush marks. This moves the horizon past any pending record.
+pub(crate) async fn advance_horizon(cluster: &Cluster, indexes: &[usize]) {
+    for number in 0..20 {
+        cluster.put(indexes[0], &format!("later{number}"), "x").await.unwrap();
     }
+    cluster.flush(indexes).await;
+    cluster.disks.iter().for_each(FakeRecords::forget_marks);
+}
 
-    pub(super) fn replica_for(&self, index: usize) -> Holder {
-        Holder::CopyFor(self.cluster.nodes[index].name().clone())
-    }
-
-    /// Writes and flushes other keys, then discards all flush marks. This moves the horizon past any pending record.
-    pub(super) async fn advance_horizon(&self, indexes: &[usize]) {
-        for number in 0..20 {
-            self.put(indexes[0], &format!("later{number}"), "x").await.unwrap();
-        }
-        self.flush_all(indexes).await;
-        self.disks.iter().for_each(FakeRecords::forget_marks);
-    }
-
-    /// Returns the node index and key of every dead letter.
-    pub(super) fn dead_letters(&self) -> Vec<(usize, String)> {
-        let records_at =
-            |index: usize| self.disks[index].dead_letters().into_iter().map(move |(record, _)| (index, record));
-        let key = |record: Record| String::from_utf8_lossy(record.id.place.key.as_bytes()).into_owned();
-        (0..self.disks.len()).flat_map(records_at).map(|(index, record)| (index, key(record))).collect()
-    }
+/// Suspends the owner with `k = old` unflushed. The other two nodes replace it and flush `k = new`.
+pub(crate) async fn with_replaced_owner(min_members: usize) -> (Cluster, [usize; 3]) {
+    let (cluster, [owner, stand_in, third]) = start(Cluster::of(3).min_members(min_members)).await;
+    cluster.put(owner, "k", "old").await.unwrap();
+    suspend(&cluster, owner);
+    cluster.unlist(owner);
+    sleep(FAILOVER_WAIT).await;
+    assert_serves(&cluster, third, "k", "old").await;
+    cluster.put(third, "k", "new").await.unwrap();
+    cluster.flush(&[stand_in, third]).await;
+    assert_eq!(cluster.table.row("k"), some("new"));
+    (cluster, [owner, stand_in, third])
 }

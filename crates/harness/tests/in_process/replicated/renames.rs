@@ -2,84 +2,68 @@
 
 use super::*;
 
-/// Starts a node on each disk, under the given name and with a view of `view`.
-pub(crate) fn start_as(old: &WriteBehindCluster, nodes: &[(&str, usize)], view: &[&str]) -> Cluster {
-    let (names, table) = (Vec::from_iter(nodes.iter().map(|(name, _)| name.to_string())), Arc::new(old.table.clone()));
-    let view = members(&Vec::from_iter(view.iter().map(ToString::to_string)));
-    Cluster::with_views(
-        &old.cluster.network,
-        &names,
-        FakeOrigin::new(1),
-        |_| view.clone(),
-        |node| {
-            let (_, disk) = nodes.iter().find(|(name, _)| **name == **node.name()).unwrap();
-            node.set_records(Arc::new(old.disks[*disk].restarted()), false)?;
-            tokio::spawn(node.clone().keep_records());
-            tokio::spawn(node.clone().claim_slots());
-            node.open_group_behind("g", GroupConfig::default(), table.clone(), table.clone(), Duration::from_secs(1))
-        },
-    )
-}
-
-async fn with_unflushed_writes(count: usize) -> WriteBehindCluster {
-    let behind = start_nodes(disks(count), &FakeTable::new(), count).await;
-    for key in names(20) {
-        behind.put(0, &key, "unflushed").await.unwrap();
+async fn with_unflushed_writes(count: usize) -> Cluster {
+    let cluster = Cluster::of(count).write_behind().start().await;
+    for key in numbered_keys(20) {
+        cluster.put(0, &key, "unflushed").await.unwrap();
     }
-    behind
+    cluster
 }
 
-async fn assert_serves_them(cluster: &Cluster) {
+async fn assert_serves_them(cluster: &Cluster, index: usize) {
     sleep(TIMEOUT).await;
-    for key in names(20) {
-        assert_eq!(text(&cluster.get(0, &key).await.unwrap()), "unflushed");
+    for key in numbered_keys(20) {
+        assert_eq!(text(&cluster.get(index, &key).await.unwrap()), "unflushed");
+    }
+}
+
+async fn lose_one_by_one(cluster: &Cluster, indexes: Range<usize>) {
+    for index in indexes {
+        lose(cluster, &[index]);
+        sleep(TIMEOUT).await;
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn renamed_nodes_serve_once_all_journals_are_back() {
-    let old = with_unflushed_writes(3).await;
-    (0..3).for_each(|index| old.kill(index));
-    let two = start_as(&old, &[("x", 0), ("y", 1)], &["x", "y"]);
+    let mut cluster = with_unflushed_writes(3).await;
+    lose(&cluster, &[0, 1, 2]);
+    let disks = cluster.restarted_disks();
+    let x = join_as(&mut cluster, "x", disks[0].clone(), &[]);
+    let y = join_as(&mut cluster, "y", disks[1].clone(), &[x]);
     sleep(TIMEOUT).await;
-    two.get(0, "n0").await.unwrap_err();
-    let third = start_as(&old, &[("z", 2)], &["x", "y", "z"]);
-    two.change_all_views(third.nodes[0].view().members());
-    assert_serves_them(&two).await;
+    assert_unavailable(&cluster, x, "k0").await;
+    join_as(&mut cluster, "z", disks[2].clone(), &[x, y]);
+    assert_serves_them(&cluster, x).await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn returning_node_does_not_wait_for_members_that_the_cluster_has_outlived() {
-    let old = with_unflushed_writes(5).await;
-    for (gone, remaining) in [(2, &[0, 1, 3, 4][..]), (3, &[0, 1, 4]), (4, &[0, 1])] {
-        old.kill(gone);
-        old.shrink_view_to(remaining);
-        sleep(TIMEOUT).await;
-    }
-    let back = start_as(&old, &[("z", 2)], &["n0", "n1", "z"]);
-    old.cluster.nodes[..2].iter().for_each(|node| node.change_view(back.nodes[0].view().members().clone()).unwrap());
-    assert_serves_them(&back).await;
+    let mut cluster = with_unflushed_writes(7).await;
+    lose_one_by_one(&cluster, 4..7).await;
+    let disk = cluster.disks[4].restarted();
+    let back = join_as(&mut cluster, "z", disk, &[0, 1, 2, 3]);
+    assert_serves_them(&cluster, back).await;
 }
 
 /// The newcomer never knew the member that left, and its release starts a recovery of its own.
 #[tokio::test(start_paused = true)]
 async fn returning_node_does_not_wait_for_them_in_the_slots_of_a_newcomer() {
-    let mut old = with_unflushed_writes(4).await;
-    for (gone, remaining) in [(2, &[0, 1, 3][..]), (3, &[0, 1])] {
-        old.kill(gone);
-        old.shrink_view_to(remaining);
-        sleep(TIMEOUT).await;
-    }
-    old.disks[3] = FakeRecords::new();
-    let newcomer = start_as(&old, &[("y", 3)], &["n0", "n1", "y"]);
-    old.cluster.change_views(&[0, 1], newcomer.nodes[0].view().members());
+    let mut cluster = with_unflushed_writes(5).await;
+    lose_one_by_one(&cluster, 3..5).await;
+    let newcomer = join_as(&mut cluster, "n5", FakeRecords::new(), &[0, 1, 2]);
     sleep(TIMEOUT).await;
-    let back = start_as(&old, &[("n2", 2)], &["n0", "n1", "n2", "y"]);
-    newcomer.change_all_views(back.nodes[0].view().members());
+    let view = listed(&[0, 1, 2, 3, newcomer]);
+    cluster.reconnect(3);
+    cluster.restart(3, &view);
+    // The newcomer and one more peer give it a quorum, but the others release their slots later.
+    cluster.change_views(&[0, newcomer], &view);
+    cluster.withhold_from(3, 0, |call| matches!(call, ControlCall::Claim(_)));
     sleep(Duration::from_millis(700)).await;
-    old.cluster.change_views(&[0, 1], back.nodes[0].view().members());
-    assert_serves_them(&back).await;
-    for key in names(200) {
-        back.get(0, &key).await.unwrap();
+    cluster.filter(0).disable();
+    cluster.change_views(&[1, 2], &view);
+    assert_serves_them(&cluster, 3).await;
+    for key in numbered_keys(200) {
+        cluster.get(3, &key).await.unwrap();
     }
 }
