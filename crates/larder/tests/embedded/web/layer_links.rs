@@ -12,12 +12,13 @@ use std::{
 use larder::{
     Node,
     cluster::Static,
-    core::{stats::Protocol, testing::fake_peer::FakeNetwork},
+    core::stats::Protocol,
     internal::{ProxyOptions, proxy_layer},
     peer::grpc,
     setup::Member,
     untyped::Group,
 };
+use larder_harness::cluster::Cluster;
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt, copy},
     net::{TcpListener, TcpStream},
@@ -81,18 +82,12 @@ async fn page_that_takes_a_second_to_arrive_is_a_hit_and_crosses_the_link_once()
 
 #[tokio::test(start_paused = true)]
 async fn owner_that_answers_pings_but_no_gets_costs_half_a_second_at_most() {
-    let network = FakeNetwork::with_claims();
-    let members = Static::new([Member::new("owner", "owner:1")]).unwrap();
-    let start = async |name: &str| {
-        Node::builder().name(name).membership(members.clone()).transport(network.for_new_node()).start().await.unwrap()
-    };
-    let owner = start("owner").await;
-    network.add("owner:1", owner.core().service(Protocol::Grpc));
-    let [_owner, other] = proxies([owner, start("other").await]);
+    let cluster = Cluster::of(2).joining(1).start().await;
+    let [_owner, other] = proxies([0, 1].map(|index| cluster.library_node(index)));
     sleep(SECOND).await;
     other.expect(&[("GET /a", 1), ("GET /a", 1)]).await;
 
-    network.hold_responses("owner:1");
+    cluster.filter(0).hold_responses();
     let started = Instant::now();
     assert_eq!(other.send("GET /b").await.cache_status(), "fwd=miss; detail=error");
     assert!(started.elapsed() < SECOND / 2, "{:?}", started.elapsed());
