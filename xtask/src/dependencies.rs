@@ -9,7 +9,7 @@ use spdx::{Expression, LicenseReq, ParseMode};
 
 use crate::{
     TaskResult,
-    workspace::{DependencyGraph, Package, PackageVersions, Workspace, default_build, linked_packages},
+    workspace::{DependencyGraph, Package, PackageVersions, Workspace, built_packages, default_build, linked_packages},
 };
 
 /// Licences that require at most a notice when linked into an MIT or Apache-2.0 binary.
@@ -36,7 +36,6 @@ const ALLOWED_DUPLICATES: &[(&str, &str)] = &[
     ("crypto-common", "crc-fast of object_store takes version 0.1 through digest, tokio-postgres version 0.2"),
     ("digest", "crc-fast of object_store takes version 0.10, tokio-postgres version 0.11"),
     ("fallible-iterator", "tokio-postgres takes version 0.2, rusqlite version 0.3"),
-    ("getrandom", "ring takes version 0.2, tempfile version 0.4"),
     ("itertools", "object_store takes version 0.15, chitchat and ratatui version 0.14"),
     ("lru", "chitchat takes version 0.17, ratatui version 0.18"),
     ("lock_api", OLDER_LOCKS),
@@ -53,20 +52,23 @@ const OLDER_ZSTD: &str = "we take zstd 0.14, chitchat version 0.13; both link th
 
 /// Packages that must not be built, and why.
 const BANNED: &[(&str, &str)] = &[
-    ("aws-lc-rs", TLS),
-    ("aws-lc-sys", TLS),
+    ("ring", TLS),
     ("openssl", TLS),
     ("openssl-sys", TLS),
     ("native-tls", TLS),
     ("boring", TLS),
+    ("aws-lc-fips-sys", TOOLS),
+    ("bindgen", TOOLS),
 ];
 
-const TLS: &str = "all TLS must use rustls with the ring provider";
+const TLS: &str = "all TLS must use rustls with the aws-lc-rs provider";
+const TOOLS: &str = "a build must need only a C compiler and make";
 
 pub(crate) fn check(workspace: &Workspace) -> TaskResult {
     let (graph, linked, library) = (&workspace.graph, linked_packages()?, default_build("larder")?);
+    let built = built_packages()?;
     let violations =
-        [check_licences(graph), check_sources(graph), check_duplicates(&linked), check_banned(graph)].concat();
+        [check_licences(graph), check_sources(graph), check_duplicates(&linked), check_banned(&built)].concat();
     if violations.is_empty() {
         let (all, linked, library) = (graph.packages.len(), count(&linked), count(&library));
         println!("{all} packages, {linked} of them linked, {library} in the default build of larder.");
@@ -123,10 +125,9 @@ fn is_allowed_duplicate(name: &str) -> bool {
     ALLOWED_DUPLICATES.iter().any(|(allowed, _)| *allowed == name)
 }
 
-fn check_banned(graph: &DependencyGraph) -> Vec<String> {
-    let reason = |package: &Package| BANNED.iter().find(|(name, _)| *name == package.name);
+fn check_banned(built: &PackageVersions) -> Vec<String> {
     let message = |(name, reason): &(&str, &str)| format!("{name} must not be built: {reason}.");
-    graph.packages.iter().filter_map(reason).map(message).collect()
+    BANNED.iter().filter(|(name, _)| built.contains_key(*name)).map(message).collect()
 }
 
 #[cfg(test)]
@@ -192,7 +193,7 @@ mod tests {
 
     #[test]
     fn a_second_tls_library_is_refused() {
-        assert_eq!(check_banned(&graph(package("native-tls", "0.2.0"))).len(), 1);
-        assert!(check_banned(&graph(package("ring", "0.17.0"))).is_empty());
+        let violations = |name: &str| check_banned(&[(name.into(), ["v1.0.0".into()].into())].into()).len();
+        assert_eq!(["native-tls", "ring", "aws-lc-rs"].map(violations), [1, 1, 0]);
     }
 }

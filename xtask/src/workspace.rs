@@ -159,6 +159,11 @@ pub(crate) fn linked_packages() -> TaskResult<PackageVersions> {
     tree_packages("--workspace --all-features --edges normal,no-proc-macro")
 }
 
+/// Returns every package that is compiled. The lock file also has optional dependencies that no feature enables.
+pub(crate) fn built_packages() -> TaskResult<PackageVersions> {
+    tree_packages("--workspace --all-features --edges normal,build,dev")
+}
+
 /// Returns the packages that a user compiles for a member with its default features, including the member itself.
 pub(crate) fn default_build(member: &str) -> TaskResult<PackageVersions> {
     tree_packages(&format!("--package {member} --edges normal,build"))

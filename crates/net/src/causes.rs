@@ -2,9 +2,9 @@
 
 use std::{error::Error, io, iter};
 
-/// Completes a sentence about a certificate whose chain ring can't verify.
-pub const UNSUPPORTED_SIGNATURE: &str = "has an unsupported signature (by a P-521 or Ed448 CA, with SHA-1, or \
-    ECDSA with SHA-512): have an RSA, P-256 or P-384 CA sign it with SHA-256 or SHA-384";
+/// Completes a sentence about a certificate whose chain the TLS provider can't verify.
+pub const UNSUPPORTED_SIGNATURE: &str = "has an unsupported signature (by an Ed448 CA, or with SHA-1): \
+    have an RSA, P-256, P-384 or P-521 CA sign it with SHA-256, SHA-384 or SHA-512";
 
 /// Formats an error and all its sources on one line.
 pub fn format_error_chain(error: &dyn Error) -> String {
@@ -72,7 +72,7 @@ mod tests {
             (Defect::UnknownIssuer.into(), "its CA in CA"),
             (Defect::ExpiredContext { time, not_after: time }.into(), "renew"),
             (Defect::NotValidForNameContext { expected, presented: vec!["b".into()] }.into(), "for b: use a host"),
-            (unsupported.into(), "P-521"),
+            (unsupported.into(), "CA sign it with SHA-256"),
             (AlertReceived(AlertDescription::CertificateRequired), "check CERT"),
         ] {
             let advice = certificate_advice(&io::Error::other::<rustls::Error>(error), "CA", "CERT").unwrap();

@@ -1,7 +1,8 @@
-//! The cryptography behind all TLS connections, which is ring's, and the private keys that it accepts.
+//! The cryptography behind all TLS connections, which is AWS-LC's, and the private keys that it accepts.
 
 use base64::{Engine, engine::general_purpose::STANDARD};
 use rustls::{
+    NamedGroup,
     crypto::CryptoProvider,
     pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject},
     server::ParsedCertificate,
@@ -9,8 +10,8 @@ use rustls::{
 
 use crate::der::{SEQUENCE, take_sequence, take_value};
 
-/// The keys that ring signs with, for messages.
-pub const KEY_KINDS: &str = "RSA with 2,048 to 4,096 bits, P-256, P-384 or Ed25519";
+/// The keys that the provider signs with, for messages.
+pub const KEY_KINDS: &str = "RSA with 2,048 to 8,192 bits, P-256, P-384, P-521 or Ed25519";
 
 const INTEGER: u8 = 0x02;
 const BIT_STRING: u8 = 0x03;
@@ -20,17 +21,33 @@ const PUBLIC_KEY: u8 = 0xa1;
 /// The bytes of a private key on P-256 and on P-384.
 const SCALAR_LENS: [usize; 2] = [32, 48];
 
-/// Returns the algorithms for TLS.
+/// Returns the algorithms for TLS. They don't depend on the process's default provider, which is the program's to choose.
 #[must_use]
-#[expect(deprecated, reason = "ring has no post-quantum key exchange, but aws-lc would add a large C build")]
 pub fn crypto_provider() -> CryptoProvider {
-    rustls::crypto::ring::default_provider()
+    let mut provider = rustls::crypto::aws_lc_rs::default_provider();
+    // A client sends a share for its first group, and many servers lack the post-quantum one, which would cost them a
+    // round trip. Our servers still use it with every client that prefers it.
+    provider.kx_groups.sort_by_key(|group| group.name() == NamedGroup::X25519MLKEM768);
+    provider
+}
+
+/// Makes ours the process's default provider, unless it has one. Call this just before the redis crate connects with
+/// TLS, so that the program has had every chance to install its own.
+///
+/// That crate can use only the default. Without one, rustls picks the provider that its features enable, and panics if
+/// the program has enabled a second.
+pub fn install_provider_if_missing() {
+    if CryptoProvider::get_default().is_none() {
+        // This fails only if another thread has just installed one.
+        let _is_ours = crypto_provider().install_default();
+    }
 }
 
 /// Returns `key` with the public half from the first certificate of `chain`, or `None` if it is not an EC key that
-/// lacks one. All three are PEM. ring rejects the result unless the halves belong together.
+/// lacks one. All three are PEM.
 ///
-/// Java writes such keys. RFC 5915 makes the public half optional, but ring requires it.
+/// Java writes such keys, and RFC 5915 allows them. The redis crate gives its keys to the process's default provider,
+/// which may be one that requires the public half, as ring's does.
 #[must_use]
 pub fn with_public_half(key: &[u8], chain: &[u8]) -> Option<Vec<u8>> {
     let (key, leaf) = (PrivateKeyDer::from_pem_slice(key).ok()?, CertificateDer::from_pem_slice(chain).ok()?);

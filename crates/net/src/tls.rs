@@ -24,7 +24,7 @@ use tokio::time::Instant;
 
 use crate::{
     CREDENTIALS_LEN_MAX, check_file_len,
-    keys::{KEY_KINDS, crypto_provider, with_public_half},
+    keys::{KEY_KINDS, crypto_provider},
     read_file,
     verifier::ServerVerifier,
 };
@@ -171,17 +171,13 @@ impl Roots<'_> {
 
 /// Loads a certificate and its private key, and checks that they match.
 pub fn load_certified_key(cert: &Path, key: &Path) -> Result<CertifiedKey, TlsError> {
-    let chain_pem = PemFile::Cert.read(cert)?;
-    let (chain, key_pem) = (PemFile::Cert.parse_certificates(cert, &chain_pem)?, PemFile::Key.read(key)?);
-    let completed = with_public_half(&key_pem, &chain_pem);
-    let private = PrivateKeyDer::from_pem_slice(completed.as_ref().unwrap_or(&key_pem));
+    let chain = PemFile::Cert.parse_certificates(cert, &PemFile::Cert.read(cert)?)?;
+    let private = PrivateKeyDer::from_pem_slice(&PemFile::Key.read(key)?);
     let private = private.map_err(|error| PemFile::Key.parse_error(key, &error))?;
     CertifiedKey::from_der(chain, private, &crypto_provider()).map_err(|error| {
         let error = match error {
-            rustls::Error::General(_) if completed.is_none() => format!("use {KEY_KINDS}"),
-            rustls::Error::General(_) | rustls::Error::InconsistentKeys(_) => {
-                "it is another certificate's key".to_owned()
-            }
+            rustls::Error::General(_) => format!("use {KEY_KINDS}"),
+            rustls::Error::InconsistentKeys(_) => "it is another certificate's key".to_owned(),
             error => error.to_string(),
         };
         TlsError {
@@ -314,6 +310,19 @@ mod tests {
             load_certified_key(&java, &java).unwrap();
             let error = load_certified_key(&other.cert_file, &java).unwrap_err();
             assert!(error.message.contains("another certificate's key"), "{error}");
+        }
+    }
+
+    #[test]
+    fn missing_public_half_is_taken_from_the_certificate() {
+        for curve in ["p256", "p384"] {
+            let file = sample(&format!("java-{curve}.pem"));
+            let java = std::fs::read(&file).unwrap();
+            let completed = crate::keys::with_public_half(&java, &java).unwrap();
+            assert_eq!(crate::keys::with_public_half(&completed, &java), None, "it is complete");
+            let chain = PemFile::Cert.parse_certificates(&file, &java).unwrap();
+            let key = PrivateKeyDer::from_pem_slice(&completed).unwrap();
+            CertifiedKey::from_der(chain, key, &crypto_provider()).unwrap();
         }
     }
 

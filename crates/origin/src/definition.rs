@@ -36,7 +36,7 @@ pub(crate) struct Source(String);
 #[cfg(feature = "http")]
 impl Source {
     pub(crate) fn id(&self, salt: u64) -> Vec<u8> {
-        use ring::hmac;
+        use aws_lc_rs::hmac;
 
         let key = hmac::Key::new(hmac::HMAC_SHA256, &salt.to_le_bytes());
         hmac::sign(&key, self.0.as_bytes()).as_ref().to_vec()

@@ -5,8 +5,8 @@
 
 use std::borrow::Cow;
 
+use aws_lc_rs::digest::{SHA256, digest};
 use larder_core::{KEY_LEN_MAX, internal::Section};
-use ring::digest::{SHA256, digest};
 
 use crate::{RedisConfig, prefixes::PrefixedGroups, wire::Result};
 

@@ -21,10 +21,9 @@
 //! The header is authenticated along with the payload. A cluster without a key uses a well-known one, which provides no
 //! security but still filters out unrelated and corrupt datagrams.
 
-use ring::{
-    aead::{Aad, LessSafeKey, MAX_TAG_LEN, NONCE_LEN, Nonce},
-    rand::{SecureRandom, SystemRandom},
-};
+use std::sync::Arc;
+
+use aws_lc_rs::aead::{Aad, LessSafeKey, MAX_TAG_LEN, NONCE_LEN, Nonce};
 use tokio::time::Instant;
 
 use super::{
@@ -70,7 +69,7 @@ pub(super) struct DatagramCipher {
     send_key: (KeyId, LessSafeKey),
     next_counter: u64,
     /// The windows of a removed key stay, because the key may come back.
-    windows: ReplayFilter<(KeyId, SenderId), LessSafeKey>,
+    windows: ReplayFilter<(KeyId, SenderId), Arc<LessSafeKey>>,
     /// Where datagrams are decrypted. A failed attempt destroys its input, which the next key still needs.
     scratch: Vec<u8>,
 }
@@ -80,7 +79,7 @@ impl DatagramCipher {
     pub(super) fn new(keys: GossipKeys) -> Option<Self> {
         let mut sender = SenderId::default();
         // Use the system's secure generator, never the seeded one that tests can reproduce.
-        SystemRandom::new().fill(&mut sender).ok()?;
+        getrandom::fill(&mut sender).ok()?;
         let first = &keys.current()[0];
         let send_key = (first.id, first.sender_key(&sender));
         let next_counter = keys.cluster.first_counter();
@@ -131,7 +130,7 @@ impl DatagramCipher {
                 error = DatagramError::Replay;
                 continue;
             }
-            let key = self.windows.get(&source).cloned().unwrap_or_else(|| cluster_key.sender_key(&sender));
+            let key = self.windows.get(&source).cloned().unwrap_or_else(|| Arc::new(cluster_key.sender_key(&sender)));
             sealed.clone_into(&mut self.scratch);
             let Ok(plaintext) = key.open_in_place(nonce(counter), Aad::from(header), &mut self.scratch) else {
                 continue;
@@ -288,7 +287,7 @@ mod tests {
     /// Nodes of different releases share a cluster, so the key derivation and the layout must not change.
     #[test]
     fn datagram_has_the_documented_layout_and_key() {
-        use ring::{
+        use aws_lc_rs::{
             aead::{CHACHA20_POLY1305, UnboundKey},
             hkdf,
         };

@@ -7,8 +7,8 @@
 //!   have met once would relay each other's state for good.
 //! - Each node's state carries the hash, and the roster leaves out other clusters' nodes. An unnamed node can relay them.
 
+use aws_lc_rs::digest::{SHA256, digest};
 use chitchat::NodeState;
-use ring::digest::{SHA256, digest};
 
 /// The key of the hash in a node's chitchat state. It is set first, so peers receive it no later than the metadata.
 const KEY: &str = "cluster";

@@ -2,13 +2,13 @@
 
 use std::{fmt, sync::Arc};
 
-use larder_core::{Error, ErrorKind};
-use parking_lot::Mutex;
-use ring::{
+use aws_lc_rs::{
     aead::{CHACHA20_POLY1305, LessSafeKey, UnboundKey},
     digest::{Context, SHA256, SHA256_OUTPUT_LEN},
     hkdf::{HKDF_SHA256, Prk, Salt},
 };
+use larder_core::{Error, ErrorKind};
+use parking_lot::Mutex;
 
 use super::cluster_name::ClusterHash;
 

@@ -5,10 +5,10 @@
 
 use std::collections::BTreeSet;
 
+use aws_lc_rs::digest::{SHA256, SHA256_OUTPUT_LEN, digest};
 use bytes::{Buf, BufMut, Bytes};
 use http::{HeaderMap, HeaderName, HeaderValue, StatusCode};
 use larder_core::{Version, placement::Slot};
-use ring::digest::{SHA256, SHA256_OUTPUT_LEN, digest};
 
 use super::{
     body::LARGE_BODY_LEN,

@@ -9,7 +9,6 @@ use http::{HeaderMap, HeaderName, header};
 use larder_core::{Error, ErrorKind};
 use larder_net::headers::list;
 use larder_net::sharing;
-use ring::rand::{SecureRandom, SystemRandom};
 
 use super::{
     entry::{EntryKey, KeyInput},
@@ -50,7 +49,7 @@ impl VariantIndex {
     pub(super) fn new(names: Vec<HeaderName>, encoding: Option<Bytes>) -> Result<Self, Error> {
         let mut id = [0; 16];
         let failed = |_| Error::new(ErrorKind::Overloaded, "the system's random number generator failed");
-        SystemRandom::new().fill(&mut id).map_err(failed)?;
+        getrandom::fill(&mut id).map_err(failed)?;
         Ok(Self { id, names, encoding })
     }
 

@@ -5,7 +5,11 @@ use std::{
     time::Duration,
 };
 
-use larder_net::{CREDENTIALS_LEN_MAX, keys::with_public_half, read_file};
+use larder_net::{
+    CREDENTIALS_LEN_MAX,
+    keys::{install_provider_if_missing, with_public_half},
+    read_file,
+};
 use redis::{
     AsyncConnectionConfig, Client, ClientTlsConfig, Cmd, ConnectionAddr, ConnectionInfo, ErrorKind, FromRedisValue,
     IntoConnectionInfo, RedisError, TlsCertificates, TlsMode,
@@ -29,7 +33,10 @@ const SENTINEL_PORT: u16 = 26379;
 
 pub(super) enum RedisServers {
     Standalone(Box<Client>),
-    Sentinels(Box<SentinelClient>),
+    Sentinels {
+        client: Box<SentinelClient>,
+        is_tls: bool,
+    },
     Cluster {
         client: Box<ClusterClients>,
         /// The nodes listed in the URL, with their certificates.
@@ -73,7 +80,7 @@ impl RedisServers {
             urls.iter().map(|url| url.as_str().into_connection_info()).collect();
         let servers = servers
             .map_err(|_| fail("must be the URL of a Redis server, such as redis://user:password@host:6379/0"))?;
-        let is_tls = servers.iter().any(|server| matches!(server.addr(), ConnectionAddr::TcpTls { .. }));
+        let is_tls = servers.iter().any(has_tls);
         if servers.iter().any(|server| matches!(server.addr(), ConnectionAddr::TcpTls { insecure: true, .. })) {
             return Err(fail("disables certificate verification: remove #insecure and set ca_file"));
         }
@@ -93,7 +100,7 @@ impl RedisServers {
             }
             Some(name) => {
                 let sentinels = build_sentinel_client(config, name, &servers, certificates);
-                Ok(Self::Sentinels(Box::new(sentinels.map_err(unusable)?)))
+                Ok(Self::Sentinels { client: Box::new(sentinels.map_err(unusable)?), is_tls })
             }
             None if config.is_cluster => {
                 let seeds = servers.iter().map(|seed| Ok(client_of(seed.clone())?.get_connection_info().clone()));
@@ -110,7 +117,18 @@ impl RedisServers {
         }
     }
 
+    pub(super) fn is_tls(&self) -> bool {
+        match self {
+            Self::Standalone(client) => has_tls(client.get_connection_info()),
+            Self::Sentinels { is_tls, .. } => *is_tls,
+            Self::Cluster { seeds, .. } => seeds.iter().any(has_tls),
+        }
+    }
+
     pub(super) async fn connect(&mut self) -> Result<RedisConnection, RedisError> {
+        if self.is_tls() {
+            install_provider_if_missing();
+        }
         // Callers apply their own timeouts.
         let config = AsyncConnectionConfig::new().set_response_timeout(None).set_connection_timeout(None);
         let connecting = async {
@@ -118,7 +136,7 @@ impl RedisServers {
                 Self::Standalone(client) => {
                     client.get_multiplexed_async_connection_with_config(&config).await.map(RedisConnection::Single)
                 }
-                Self::Sentinels(client) => {
+                Self::Sentinels { client, .. } => {
                     client.get_async_connection_with_config(&config).await.map(RedisConnection::Single)
                 }
                 Self::Cluster { client, .. } => client.connect().await.map(RedisConnection::Cluster),
@@ -135,6 +153,10 @@ impl RedisServers {
             _ => Ok(connection),
         }
     }
+}
+
+fn has_tls(server: &ConnectionInfo) -> bool {
+    matches!(server.addr(), ConnectionAddr::TcpTls { .. })
 }
 
 async fn in_time<T>(step: impl Future<Output = Result<T, RedisError>>) -> Result<T, RedisError> {
@@ -189,7 +211,7 @@ fn build_sentinel_client(
     if let Some(password) = &config.sentinel_password {
         builder = builder.set_client_to_sentinel_password(password);
     }
-    if first.is_some_and(|server| matches!(server.addr(), ConnectionAddr::TcpTls { .. })) {
+    if first.is_some_and(has_tls) {
         builder = builder.set_client_to_redis_tls_mode(TlsMode::Secure);
     }
     if let Some(certificates) = certificates {

@@ -6,6 +6,7 @@ use std::{
     sync::{Arc, Mutex},
 };
 
+use aws_lc_rs::{digest, hmac};
 use larder_core::{
     Change, Error, Found, Key, LoadRequest, Loaded, Loader, Store, UpdateError, Value, Version, loader_contract,
     store_contract,
@@ -16,7 +17,6 @@ use larder_core::{
 };
 use larder_origin::{ObjectConfig, ObjectOrigin};
 use percent_encoding::percent_decode_str;
-use ring::{digest, hmac};
 
 use crate::{
     behind_contract::behind_contract,

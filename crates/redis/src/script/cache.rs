@@ -2,10 +2,10 @@
 
 use std::{collections::HashMap, mem};
 
+use aws_lc_rs::digest::SHA1_FOR_LEGACY_USE_ONLY;
 use bytes::Bytes;
 use indexmap::IndexMap;
 use parking_lot::RwLock;
-use ring::digest::SHA1_FOR_LEGACY_USE_ONLY;
 
 use crate::commands::{COMMANDS, is_removal};
 
@@ -111,5 +111,5 @@ impl Scripts {
 }
 
 pub(crate) fn digest(source: &[u8]) -> String {
-    data_encoding::HEXLOWER.encode(ring::digest::digest(&SHA1_FOR_LEGACY_USE_ONLY, source).as_ref())
+    data_encoding::HEXLOWER.encode(aws_lc_rs::digest::digest(&SHA1_FOR_LEGACY_USE_ONLY, source).as_ref())
 }

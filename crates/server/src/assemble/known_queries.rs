@@ -9,10 +9,10 @@ use std::{
     path::{Path, PathBuf},
 };
 
+use aws_lc_rs::digest::{SHA256, digest};
 use data_encoding::HEXLOWER;
 use larder_net::{private_files, read_file};
 use parking_lot::Mutex;
-use ring::digest::{SHA256, digest};
 
 use crate::config::{DATA_DIR, Settings};
 

@@ -4,8 +4,8 @@
 
 use std::{env, path};
 
+use aws_lc_rs::digest::{SHA256, digest};
 use larder::origin::SqlFormat;
-use ring::digest::{SHA256, digest};
 
 use crate::config::{
     GroupSection, HttpOriginConfig, ObjectOriginConfig, OriginConfig, PostgresOriginConfig, RedisOriginConfig, Secret,

@@ -10,6 +10,7 @@ use std::{
     time::Duration,
 };
 
+use aws_lc_rs::digest::{SHA256, digest};
 use clap::{Args, Subcommand};
 use data_encoding::{BASE64URL_NOPAD, HEXLOWER};
 use larder::{
@@ -20,10 +21,6 @@ use larder_net::{CREDENTIALS_LEN_MAX, read_file};
 use rcgen::{
     BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair, KeyUsagePurpose,
     date_time_ymd,
-};
-use ring::{
-    digest::{SHA256, digest},
-    rand::SystemRandom,
 };
 use tempfile::NamedTempFile;
 
@@ -174,10 +171,11 @@ fn issue(dir: &Path, name: &str, hosts: &[String], life: Duration) -> Result<Str
 
 fn create_token(dir: &Path, name: &str, may: &[String], groups: &[String]) -> Result<String, Failure> {
     let path = dir.join(format!("{name}.token"));
-    let random = ring::rand::generate::<[u8; 32]>(&SystemRandom::new());
-    let random = random.map_err(|_| Failure::failed("the system's random number generator failed: try again"))?;
+    let mut random = [0; 32];
+    getrandom::fill(&mut random)
+        .map_err(|_| Failure::failed("the system's random number generator failed: try again"))?;
     // The prefix lets secret scanners recognize a token, and keeps it from starting with a dash.
-    let secret = format!("larder_{}", BASE64URL_NOPAD.encode(&random.expose()));
+    let secret = format!("larder_{}", BASE64URL_NOPAD.encode(&random));
     stage(dir, &format!("{secret}\n"), SECRET_MODE)?.persist_noclobber(&path).map_err(|failed| {
         match failed.error.kind() {
             io::ErrorKind::AlreadyExists => Failure::failed(format!("{} exists: choose another name", path.display())),

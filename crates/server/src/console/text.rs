@@ -2,9 +2,9 @@
 
 use std::fmt::Write as _;
 
+use aws_lc_rs::digest::{SHA256, digest};
 use data_encoding::HEXLOWER;
 use larder_core::internal::is_visible;
-use ring::digest::{SHA256, digest};
 
 /// The bytes of a digest that a mask shows. They tell a few thousand keys apart.
 const MASK_LEN: usize = 6;

@@ -3,7 +3,12 @@
 use std::path::Path;
 
 use larder_core::Error;
-use larder_net::{CREDENTIALS_LEN_MAX, keys::with_public_half, read_file, tls::Roots};
+use larder_net::{
+    CREDENTIALS_LEN_MAX,
+    keys::{install_provider_if_missing, with_public_half},
+    read_file,
+    tls::Roots,
+};
 use parking_lot::Mutex;
 use redis::{Client, ClientTlsConfig, ConnectionAddr, TlsCertificates};
 
@@ -24,6 +29,9 @@ impl RedisConnector {
     /// Returns a client after reloading the TLS files, so that rotated certificates take effect.
     pub(super) fn client(&self) -> Client {
         let mut last = self.last.lock();
+        if matches!(last.get_connection_info().addr(), ConnectionAddr::TcpTls { .. }) {
+            install_provider_if_missing();
+        }
         match with_tls(last.clone(), &self.files) {
             Ok(reloaded) => *last = reloaded,
             Err(error) => tracing::warn!("can't reload the certificates, using the previous ones: {}", error.message()),

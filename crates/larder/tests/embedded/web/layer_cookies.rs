@@ -2,12 +2,12 @@
 
 use std::sync::Arc;
 
+use aws_lc_rs::digest::{SHA256, digest};
 use axum::http::header;
 use larder::{
     CacheLayer, TestCluster,
     internal::{ProxyOptions, RuleActions, RuleConditions, SiteRules, proxy_layer},
 };
-use ring::digest::{SHA256, digest};
 use tokio::time::sleep;
 
 use super::layer_rules::{App, FRESH, SECOND};

@@ -1,8 +1,8 @@
 //! `tls-server-end-point` channel binding (RFC 5929). It ties authentication to the hash of the server's certificate,
 //! so that a man in the middle can't relay it.
 
+use aws_lc_rs::digest::{Algorithm, SHA256, SHA384, SHA512, digest};
 use larder_net::der::{take_sequence, take_value};
-use ring::digest::{Algorithm, SHA256, SHA384, SHA512, digest};
 
 /// Maps DER-encoded signature algorithm OIDs to their hash functions. MD5 and SHA-1 map to SHA-256.
 const SIGNATURES: [(&[u8], &Algorithm); 9] = [

@@ -21,6 +21,7 @@ use larder_core::{
     changes::{ChangeFeed, Changed, Changes},
     internal::FeedServer,
 };
+use larder_net::keys::install_provider_if_missing;
 use tokio::{task::JoinSet, time::sleep};
 
 use self::{
@@ -28,7 +29,7 @@ use self::{
     primaries::{Discovery, Primaries},
     tracker::KeyTracker,
 };
-use super::RedisConfig;
+use super::{RedisConfig, servers::RedisServers};
 use crate::{
     ConfigError,
     renewal::feed::{FeedSource, FeedSubscription, listen_to},
@@ -62,6 +63,7 @@ const SERVERS_MAX: usize = 1_000;
 #[derive(Clone)]
 pub struct RedisChanges {
     discovery: Arc<Discovery>,
+    is_tls: bool,
     prefix: Arc<str>,
 }
 
@@ -72,7 +74,9 @@ impl RedisChanges {
     ///
     /// Fails if `url`, `sentinel`, `ca_file`, `cert_file` or `key_file` is invalid.
     pub fn new(config: &RedisConfig) -> Result<Self, ConfigError> {
-        Ok(Self { discovery: Arc::new(Discovery::from_config(config)?), prefix: config.prefix.as_str().into() })
+        let servers = RedisServers::from_config(config)?;
+        let is_tls = servers.is_tls();
+        Ok(Self { discovery: Arc::new(Discovery::new(servers)), is_tls, prefix: config.prefix.as_str().into() })
     }
 }
 
@@ -96,6 +100,9 @@ impl ChangeFeed for RedisChanges {
 impl FeedSource for RedisChanges {
     fn subscribe(&self) -> BoxFuture<'_, Result<FeedSubscription, LoadError>> {
         Box::pin(async move {
+            if self.is_tls {
+                install_provider_if_missing();
+            }
             let inbox = Arc::new(Inbox::default());
             let mut subscription = Subscription { feed: self.clone(), inbox: inbox.clone(), trackers: BTreeMap::new() };
             let primaries = self.discovery.find().await?;

@@ -10,7 +10,7 @@ use redis::{
 use tokio::{net::lookup_host, time::timeout};
 
 use super::tracker::{KeyTracker, RESPONSE_TIMEOUT, command_error, connect};
-use crate::{ConfigError, RedisConfig, describe_unreached, redis::servers::RedisServers};
+use crate::{describe_unreached, redis::servers::RedisServers};
 
 /// Primary servers, keyed by address.
 pub(super) type Primaries = BTreeMap<String, ConnectionInfo>;
@@ -27,12 +27,12 @@ pub(super) enum Discovery {
 }
 
 impl Discovery {
-    pub(super) fn from_config(config: &RedisConfig) -> Result<Self, ConfigError> {
-        Ok(match RedisServers::from_config(config)? {
+    pub(super) fn new(servers: RedisServers) -> Self {
+        match servers {
             RedisServers::Standalone(client) => Self::Standalone(Box::new(client.get_connection_info().clone())),
-            RedisServers::Sentinels(client) => Self::Sentinels(client.into()),
+            RedisServers::Sentinels { client, .. } => Self::Sentinels(client.into()),
             RedisServers::Cluster { seeds, .. } => Self::Cluster { seeds, last: Mutex::default() },
-        })
+        }
     }
 
     /// Returns the current primaries. The result is never empty.

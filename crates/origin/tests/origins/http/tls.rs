@@ -1,8 +1,11 @@
 //! HTTPS: trusted certificates and client certificates.
 
 use larder_origin::{ObjectConfig, ObjectOrigin, RedisConfig, RedisOrigin};
-use larder_testkit::certificates::SelfSigned;
-use tokio_rustls::{TlsAcceptor, rustls};
+use larder_testkit::{certificates::SelfSigned, isolation::passed_in_own_process};
+use tokio_rustls::{
+    TlsAcceptor,
+    rustls::{self, crypto::CryptoProvider},
+};
 
 use super::*;
 use crate::loads;
@@ -109,4 +112,41 @@ fn a_ca_file_without_certificates_is_refused() {
         let error = HttpOrigin::new(HttpConfig::new("https://h/{key}").ca_file(path)).unwrap_err();
         assert_eq!(error.setting(), "ca_file");
     }
+}
+
+#[tokio::test]
+async fn program_can_install_its_own_provider_until_the_first_tls_connection_to_redis() {
+    if passed_in_own_process() {
+        return;
+    }
+    let (server, own) = tls_server().await;
+    let other = SelfSigned::new(&["h"]);
+    let redis = RedisOrigin::new(RedisConfig::new(format!("rediss://{}", server.addr())).ca_file(&other.cert_file));
+    let http = HttpOrigin::new(HttpConfig::new(format!("https://{}/{{key}}", server.addr())).ca_file(&own.cert_file));
+    let http = http.unwrap();
+    load(&http, "k").await.unwrap();
+
+    let mut provider = rustls::crypto::aws_lc_rs::default_provider();
+    provider.cipher_suites.truncate(1);
+    provider.install_default().expect("none is installed yet");
+    let error = loads::load(&redis.unwrap(), "k").await.unwrap_err();
+    assert!(error.to_string().ends_with("CA in ca_file"), "the handshake gets to the certificate: {error}");
+    load(&http, "k").await.unwrap();
+    assert_eq!(CryptoProvider::get_default().unwrap().cipher_suites.len(), 1);
+}
+
+/// rustls panics if it has to choose the default while a program has enabled a second provider.
+#[tokio::test]
+async fn redis_origin_does_not_leave_the_choice_of_a_provider_to_rustls() {
+    if passed_in_own_process() {
+        return;
+    }
+    let (server, _) = tls_server().await;
+    let other = SelfSigned::new(&["h"]);
+    let redis = RedisOrigin::new(RedisConfig::new(format!("rediss://{}", server.addr())).ca_file(&other.cert_file));
+    loads::load(&redis.unwrap(), "k").await.unwrap_err();
+    let groups = |provider: &CryptoProvider| Vec::from_iter(provider.kx_groups.iter().map(|group| group.name()));
+    let ours = groups(&larder_net::keys::crypto_provider());
+    assert_ne!(ours, groups(&rustls::crypto::aws_lc_rs::default_provider()), "this tells the two apart");
+    assert_eq!(groups(CryptoProvider::get_default().unwrap()), ours);
 }

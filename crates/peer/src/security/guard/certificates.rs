@@ -12,10 +12,7 @@ use std::{
 
 use arc_swap::ArcSwap;
 use larder_core::Error;
-use larder_net::{
-    causes::UNSUPPORTED_SIGNATURE,
-    keys::{KEY_KINDS, with_public_half},
-};
+use larder_net::{causes::UNSUPPORTED_SIGNATURE, keys::KEY_KINDS};
 use parking_lot::Mutex;
 use rustls::{
     CertificateError, CipherSuite, ClientConfig, RootCertStore, ServerConfig,
@@ -39,12 +36,6 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The largest file. A system's whole trust store has a quarter of this size.
 const FILE_LEN_MAX: u64 = 1 << 20;
-
-/// The object identifier of the curve P-521 (RFC 5480), in DER.
-const P521: &[u8] = b"\x06\x05\x2b\x81\x04\x00\x23";
-
-const P521_SIGNER: &str = "has a signer with a P-521 key, which is not supported: issue it from a CA with an \
-    RSA, P-256 or P-384 key, which may be an intermediate of that one, and set ca to that CA";
 
 /// The paths of a node's PEM files.
 ///
@@ -185,9 +176,8 @@ impl LoadedCertificates {
     fn parse(files: &CertificateFiles, contents: FileContents, names: &Arc<NodeNames>) -> Result<Self, String> {
         let (cert_path, key_path, ca_path) = (files.cert.display(), files.key.display(), files.ca.display());
         let (chain, authorities) = (parse_pem(&files.cert, &contents[0])?, parse_pem(&files.ca, &contents[2])?);
-        let completed = with_public_half(&contents[1], &contents[0]);
         // The parser's error may quote a line of the key.
-        let key = PrivateKeyDer::from_pem_slice(completed.as_ref().unwrap_or(&contents[1])).map_err(|_| {
+        let key = PrivateKeyDer::from_pem_slice(&contents[1]).map_err(|_| {
             format!("{key_path} has no PEM private key: name the key of {cert_path}, without a password")
         })?;
         let mut roots = RootCertStore::empty();
@@ -208,7 +198,7 @@ impl LoadedCertificates {
         let (provider, roots) = (Arc::new(provider), Arc::new(roots));
         let own = CertifiedKey::from_der(chain.clone(), key, &provider).map_err(|error| match error {
             rustls::Error::InvalidCertificate(error) => format!("the certificate {cert_path} {}", explain(&error)),
-            rustls::Error::General(_) if completed.is_none() => {
+            rustls::Error::General(_) => {
                 format!("the key {key_path} is not supported: use {KEY_KINDS}")
             }
             _ => format!("the key {key_path} does not fit the first certificate in {cert_path}"),
@@ -224,12 +214,7 @@ impl LoadedCertificates {
         let (leaf, intermediates, now) = (&chain[0], &chain[1..], UnixTime::now());
         let verified = callers.verify_client_cert(leaf, intermediates, now);
         let defect = verified.and_then(|_| peers.verify_chain(leaf, intermediates, now)).err().map(|error| {
-            let mut signers = intermediates.iter().chain(&authorities);
-            let has_p521_signer = signers.any(|signer| is_p521_signer(signer, &chain));
             let why = match &error {
-                rustls::Error::InvalidCertificate(error) if is_unsupported_signature(error) && has_p521_signer => {
-                    P521_SIGNER.to_owned()
-                }
                 rustls::Error::InvalidCertificate(error) => explain(error),
                 error => error.to_string(),
             };
@@ -295,13 +280,6 @@ pub(super) fn is_unsupported_signature(error: &CertificateError) -> bool {
         error,
         E::UnsupportedSignatureAlgorithmContext { .. } | E::UnsupportedSignatureAlgorithmForPublicKeyContext { .. }
     )
-}
-
-/// Returns whether `signer` has a P-521 key and has issued a certificate of `chain`.
-fn is_p521_signer(signer: &[u8], chain: &[CertificateDer<'_>]) -> bool {
-    let mut issuers = chain.iter().filter_map(|der| Some(Validity::parse(der)?.issuer));
-    signer.windows(P521.len()).any(|bytes| bytes == P521)
-        && Validity::parse(signer).is_some_and(|signer| issuers.any(|issuer| issuer == signer.subject))
 }
 
 /// Returns the certificates in a PEM file. Fails if there are none.

@@ -430,7 +430,7 @@ mod tests {
     }
 
     #[test]
-    fn java_keys_work_and_a_p521_authority_is_named_with_a_cure_that_works() {
+    fn java_keys_and_a_p521_authority_work() {
         let check = |cert, key, ca| {
             let files = Some(CertificateFiles::new(sample(cert), sample(key), sample(ca)));
             Security::new(SecuritySettings { files, ..SecuritySettings::default() })?
@@ -439,13 +439,9 @@ mod tests {
         for java in ["java-p256.pem", "java-p384.pem"] {
             check(java, java, "intermediate.pem").unwrap();
         }
-        for (key, ca, cause) in [
-            ("java-p256.pem", "p521-root.pem", "has a signer with a P-521 key"),
-            ("java-p384.pem", "intermediate.pem", "does not fit"),
-        ] {
-            let error = check("java-p256.pem", key, ca).unwrap_err();
-            assert!(error.message().contains(cause), "{error}");
-        }
+        check("java-p256.pem", "java-p256.pem", "p521-root.pem").unwrap();
+        let error = check("java-p256.pem", "java-p384.pem", "intermediate.pem").unwrap_err();
+        assert!(error.message().contains("does not fit"), "{error}");
     }
 
     #[tokio::test]

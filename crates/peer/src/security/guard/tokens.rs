@@ -4,9 +4,9 @@
 
 use std::{collections::HashSet, fmt, net::SocketAddr, sync::Arc};
 
+use aws_lc_rs::digest::{SHA256, digest};
 use http::{HeaderMap, header::AUTHORIZATION};
 use larder_core::{Error, ErrorKind, check_group_name, stats::Striped};
-use ring::digest::{SHA256, digest};
 use subtle::{ConditionallySelectable, ConstantTimeEq};
 
 use super::{

@@ -4,7 +4,7 @@
 
 use std::{collections::HashMap, io, sync::Arc};
 
-use ring::digest;
+use aws_lc_rs::digest;
 use tokio::io::{AsyncBufRead, AsyncBufReadExt, AsyncReadExt};
 
 use super::{
