@@ -42,7 +42,8 @@ impl Explanation {
         if !server.may_replicate {
             lines.push(format!("The user may not stream changes yet: run ALTER ROLE {user} REPLICATION."));
         }
-        let obstacles = [server.check(), query.check_publication()].into_iter().filter_map(Result::err);
+        let obstacles =
+            [server.check(), query.check_publication().map_err(Into::into)].into_iter().filter_map(Result::err);
         lines.extend(obstacles.map(|obstacle| format!("The query is not followed yet, because {obstacle}.")));
         let tables = query.tables.values().map(|table| table.shape.name.clone()).collect();
         Self { lines, tables, roots: query.roots.clone(), server: server.id }

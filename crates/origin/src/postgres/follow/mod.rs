@@ -8,12 +8,14 @@
 //! | `server.rs` | opens direct connections, and checks that the server allows all this |
 //! | `probe.rs` | notices that a URL has come to lead to another server |
 //! | `loads.rs` | keeps loads on the server, and on the schema, that are followed |
+//! | `error.rs` | says why a query is not followed |
 //! | `explain.rs` | describes the rules |
 //! | `setup.rs` | writes the statements that publish the tables |
 //!
 //! `docs/internals/following.md` explains why no change is missed.
 
 mod analysis;
+mod error;
 mod explain;
 mod loads;
 mod probe;
@@ -26,14 +28,14 @@ use std::sync::Arc;
 
 use futures_util::{FutureExt, StreamExt, TryStreamExt, future::BoxFuture};
 use larder_core::{
-    Excerpt, LoadError,
+    LoadError,
     internal::{QueryFeed, QuerySubscription},
 };
-use tokio_postgres::error::SqlState;
 
 pub use self::explain::Explanation;
 use self::{
     analysis::{ANALYSIS_TIME_MAX, Analyser},
+    error::FollowError,
     loads::LoadGuard,
     probe::MoveWatch,
     stream::DatabaseFeed,
@@ -44,44 +46,7 @@ use super::{
     servers::{self, PostgresServers},
     tls::PostgresTls,
 };
-use crate::{ConfigError, root_cause};
-
-/// Why a query is not followed. Operators see these messages.
-#[derive(Clone, Debug, thiserror::Error)]
-enum FollowError {
-    /// The configuration has to change.
-    #[error(transparent)]
-    Refused(#[from] ConfigError),
-    /// This may pass, or an administrator can cure it while the nodes run.
-    #[error("{0}")]
-    Unavailable(String),
-    #[error("the database has moved to another server, or has new settings")]
-    Moved,
-}
-
-impl FollowError {
-    /// `cause` completes "it …", and `remedy` is an instruction.
-    fn refusal(cause: impl std::fmt::Display, remedy: &str) -> Self {
-        ConfigError::new("select", format!("can't be followed, because it {}: {remedy}", Excerpt(cause))).into()
-    }
-}
-
-impl From<tokio_postgres::Error> for FollowError {
-    fn from(error: tokio_postgres::Error) -> Self {
-        let cause = Excerpt(root_cause(&error));
-        Self::Unavailable(if error.code() == Some(&SqlState::INSUFFICIENT_PRIVILEGE) {
-            format!("Larder's role lacks a privilege ({cause}): run GRANT SELECT ON … TO … for each table of the query")
-        } else {
-            format!("a query of the feed has failed: {cause}")
-        })
-    }
-}
-
-impl From<ConnectError> for FollowError {
-    fn from(error: ConnectError) -> Self {
-        Self::Unavailable(error.describe())
-    }
-}
+use crate::ConfigError;
 
 pub(super) struct QueryFollower {
     analyser: Arc<Analyser>,
@@ -112,7 +77,7 @@ impl QueryFollower {
         match self.analyser.analyse(ANALYSIS_TIME_MAX).await.and_then(|analysis| analysis.query) {
             Err(FollowError::Refused(error)) => Err(error),
             // The listeners report the rest, and keep trying.
-            Ok(_) | Err(FollowError::Unavailable(_) | FollowError::Moved) => Ok(()),
+            Ok(_) | Err(_) => Ok(()),
         }
     }
 
@@ -148,7 +113,7 @@ impl QueryFeed for QueryFollower {
             self.moves.check(server).await?;
             let mut events = self.feed.subscribe(self.analyser.clone(), analysis)?;
             // The first event shows that the stream serves this query. It covers only commits that are visible already.
-            events.recv().await.ok_or("the feed has ended")??;
+            events.recv().await.ok_or(FollowError::FeedEnded)??;
             let events = futures_util::stream::poll_fn(move |context| events.poll_recv(context));
             let change = self.moves.clone().wait_for_move(server, session).map(Err);
             let events = futures_util::stream::select(events, change.into_stream()).err_into().boxed();

@@ -15,7 +15,7 @@ use tokio_postgres::{Config, Error, error::SqlState};
 use super::{
     FollowError,
     analysis::Analyser,
-    server::{IS_READ_ONLY, SERVER_ID, read_only_error},
+    server::{IS_READ_ONLY, SERVER_ID},
 };
 use crate::postgres::{
     pool::connect_error,
@@ -121,7 +121,7 @@ impl Visit {
     fn verdict(&self, server: u64) -> Result<Instant, FollowError> {
         match self.found.clone()? {
             Destination::Server(id) if id != server => Err(FollowError::Moved),
-            Destination::ReadOnly => Err(read_only_error()),
+            Destination::ReadOnly => Err(FollowError::ReadOnly),
             Destination::Server(_) | Destination::Full => Ok(self.ended_at + PROBE_INTERVAL),
         }
     }

@@ -19,7 +19,7 @@ use crate::postgres::{
 pub(super) const STREAM_NAME: &str = "larder_follow";
 
 /// The major versions whose trees and plans are known.
-const VERSIONS: RangeInclusive<i32> = 15..=19;
+pub(super) const VERSIONS: RangeInclusive<i32> = 15..=19;
 
 /// Tells a database, and one run of its server, from all others.
 pub(super) const SERVER_ID: &str =
@@ -86,12 +86,9 @@ impl DirectConnection {
             Ok(Some(Self { connection, address, server }))
         };
         let direct = servers.connect_to_any(|address, role| open_at(address, role).boxed()).await?;
-        let (version, first, last) = (direct.server.version, VERSIONS.start(), VERSIONS.end());
+        let version = direct.server.version;
         if !VERSIONS.contains(&version) {
-            let message = format!(
-                "follow needs PostgreSQL {first} to {last}, but the server has version {version}: use listen instead"
-            );
-            return Err(FollowError::Unavailable(message));
+            return Err(FollowError::UnsupportedVersion { version });
         }
         Ok(direct)
     }
@@ -121,11 +118,10 @@ impl ServerState {
     pub(super) fn check(&self) -> Result<(), FollowError> {
         let is_dynamic = self.wal_level == "replica" && self.version >= FIRST_VERSION_WITH_DYNAMIC_WAL_LEVEL;
         if self.wal_level != "logical" && !is_dynamic {
-            let message = "the server lacks logical replication: set wal_level = logical, and restart it";
-            return Err(FollowError::Unavailable(message.to_owned()));
+            return Err(FollowError::NoLogicalReplication);
         }
         check_standby_names(&self.standby_names)?;
-        if self.is_read_only { Err(read_only_error()) } else { Ok(()) }
+        if self.is_read_only { Err(FollowError::ReadOnly) } else { Ok(()) }
     }
 }
 
@@ -144,21 +140,14 @@ pub(super) async fn check_settings(client: &Client) -> Result<(), FollowError> {
     let sql = format!("SELECT current_setting('synchronous_standby_names'), {IS_READ_ONLY}");
     let row = client.query_typed_one(&sql, &[]).await?;
     check_standby_names(row.try_get(0)?)?;
-    if row.try_get(1)? { Err(read_only_error()) } else { Ok(()) }
-}
-
-pub(super) fn read_only_error() -> FollowError {
-    let message = "the server is read-only, so the application may be writing to another: point url at the primary, \
-        or if it is that, set default_transaction_read_only for Larder's role itself, with ALTER ROLE";
-    FollowError::Unavailable(message.to_owned())
+    if row.try_get(1)? { Err(FollowError::ReadOnly) } else { Ok(()) }
 }
 
 /// Fails if the stream would count as a synchronous standby, and so confirm commits in place of the real one.
 fn check_standby_names(setting: &str) -> Result<(), FollowError> {
     let mut names = setting.split(|char: char| char.is_whitespace() || ",()\"".contains(char));
     if names.any(|name| name == "*" || name.eq_ignore_ascii_case(STREAM_NAME)) {
-        let message = "synchronous_standby_names would take Larder for a standby: list the real standbys by name";
-        return Err(FollowError::Unavailable(message.to_owned()));
+        return Err(FollowError::TakenForStandby);
     }
     Ok(())
 }

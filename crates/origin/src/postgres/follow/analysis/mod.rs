@@ -109,7 +109,7 @@ impl Analyser {
     /// `time_max` does not include the wait for other analyses.
     pub(super) async fn analyse(&self, time_max: Duration) -> Result<Analysis, FollowError> {
         let _turn = self.turns.0.acquire().await;
-        let too_slow = |_| FollowError::Unavailable(format!("the query was not analysed within {time_max:?}"));
+        let too_slow = |_| FollowError::AnalysisTimeout(time_max);
         let analysis = timeout(time_max, self.analyse_unless_known()).await.map_err(too_slow)??;
         *self.latest.lock() = Some(analysis.clone());
         Ok(analysis)
@@ -122,9 +122,7 @@ impl Analyser {
         let (client, server) = (direct.client(), direct.server.clone());
         if server.id != session.server {
             self.pool.retire_connections_from_before(began);
-            let message =
-                "loads reach another database than the feed: check url and listen_url, unless it has just moved";
-            return Err(FollowError::Unavailable(message.to_owned()));
+            return Err(FollowError::DifferentDatabases);
         }
         direct.connection.begin_inspection().await?;
         let fingerprinter = Fingerprinter::with_publication(client).await?;
@@ -140,8 +138,10 @@ impl Analyser {
         let watch = Arc::new(CatalogWatch::of(client, &tree, Some(&session.user)).await?);
         let fingerprint = fingerprinter.take(client, &watch).await?;
         let query = match self.derive(client, &session, (&statement, &tree), &watch).await {
-            Err(error @ FollowError::Unavailable(_)) => return Err(error),
-            query => query.map(Arc::new),
+            Ok(query) => Ok(Arc::new(query)),
+            // Only a refusal holds for as long as the catalog is unchanged.
+            Err(refusal @ FollowError::Refused(_)) => Err(refusal),
+            Err(error) => return Err(error),
         };
         client.batch_execute("ROLLBACK").await?;
         Ok(Analysis { server, session: session.id, watch, fingerprint, query })
@@ -189,9 +189,7 @@ impl Analyser {
         purity::check(client, tree, &self.select).await?;
         let is_load_user = query_text(client, "SELECT current_user").await?.as_deref() == Some(&session.user);
         if !is_load_user && watch.schemas != BTreeSet::from_iter(session.schemas.iter().cloned()) {
-            let message = "the users of url and listen_url may use different schemas of the search_path, so a name \
-                could mean another table for each: grant both USAGE on the same schemas";
-            return Err(FollowError::Unavailable(message.to_owned()));
+            return Err(FollowError::DifferentSchemas);
         }
         let relations = Relations::read(client, tree, watch, is_load_user).await?;
         let tables = relations.tables(client).await?;

@@ -30,7 +30,7 @@ pub(super) async fn derive_rules(
 ) -> Result<Vec<Rule>, FollowError> {
     let derive = |plan: &Json, parts: &[Option<Comparable>], unused: usize| {
         rules::derive(plan, tables, parts, unused + 1)
-            .map_err(|node| FollowError::refusal(format!("is run with an unknown {node}"), "use listen instead"))
+            .map_err(|error| FollowError::refusal(error, "use listen instead"))
     };
     client.batch_execute(PLANNER_SETTINGS).await?;
     let plan = read_plan(client, select, parts.len(), UNUSED_PARAMETERS).await?;

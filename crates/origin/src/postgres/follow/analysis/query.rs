@@ -11,7 +11,10 @@ use super::{
     relations::Relations,
     table::Table,
 };
-use crate::postgres::{follow::rules::Rule, watch::QueryTree};
+use crate::postgres::{
+    follow::{error::PublicationError, rules::Rule},
+    watch::QueryTree,
+};
 
 pub(in crate::postgres::follow) struct AnalysedQuery {
     /// The tables that the plan scans, by their OIDs.
@@ -54,30 +57,24 @@ impl AnalysedQuery {
     }
 
     /// Fails unless the publication has all changes of the query's tables, under their own names.
-    pub(in crate::postgres::follow) fn check_publication(&self) -> Result<(), FollowError> {
-        const SET_UP: &str = "have the owner of the tables run the statements of `larder explain --sql`";
+    pub(in crate::postgres::follow) fn check_publication(&self) -> Result<(), PublicationError> {
         let find_table = |is_wrong: fn(&Table) -> bool| {
-            self.tables.values().find(|table| is_wrong(table)).map(|table| Excerpt(&table.shape.name))
+            self.tables.values().find(|table| is_wrong(table)).map(|table| table.shape.name.clone())
         };
-        let message = if let Some(table) = find_table(|table| !table.is_published()) {
-            format!("the table {table} is not published: {SET_UP}")
-        } else if self.publication.is_none() {
-            format!("the database has no publication larder: {SET_UP}")
-        } else if self.publication.is_some_and(|options| !options.has_all_changes) {
-            "the publication larder must publish all kinds of changes: once each of its tables has a key, \
-             run ALTER PUBLICATION larder SET (publish = 'insert, update, delete, truncate')"
-                .to_owned()
-        } else if let Some(table) = find_table(|table| table.own_memberships().any(|it| it.is_via_root)) {
-            format!(
-                "the publication larder reports the changes of {table} as those of its parent: \
-                 run ALTER PUBLICATION larder SET (publish_via_partition_root = false)"
-            )
-        } else if let Some(table) = find_table(|table| table.own_memberships().any(Membership::is_filtered)) {
-            format!("the publication larder has only some rows of {table}: remove its WHERE")
-        } else {
-            return Ok(());
-        };
-        Err(FollowError::Unavailable(message))
+        if let Some(table) = find_table(|table| !table.is_published()) {
+            return Err(PublicationError::UnpublishedTable { table });
+        }
+        let options = self.publication.ok_or(PublicationError::Missing)?;
+        if !options.has_all_changes {
+            return Err(PublicationError::OmittedOperations);
+        }
+        if let Some(table) = find_table(|table| table.own_memberships().any(|it| it.is_via_root)) {
+            return Err(PublicationError::ViaPartitionRoot { table });
+        }
+        if let Some(table) = find_table(|table| table.own_memberships().any(Membership::is_filtered)) {
+            return Err(PublicationError::RowFilter { table });
+        }
+        Ok(())
     }
 
     /// Returns what is wrong although the query can be followed.

@@ -25,6 +25,15 @@ use self::{
     plan::{NodeId, Plan},
 };
 
+/// Why a plan yields no rules. The message completes "the query …".
+#[derive(PartialEq, Eq, Debug, thiserror::Error)]
+pub(super) enum PlanError {
+    #[error("is run with an unknown node {kind:?}")]
+    UnknownNode { kind: String },
+    #[error("is run with an unknown table {path:?}")]
+    UnknownTable { path: [String; 2] },
+}
+
 /// The types whose values are equal only if their texts are.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Comparable {
@@ -132,14 +141,13 @@ struct Derivation<'input> {
     first_parameter: usize,
 }
 
-/// Returns the rules of a plan in which the key's `parts` are the parameters from `first_parameter` on. Fails with the
-/// description of a node or a table that is not known.
+/// Returns the rules of a plan in which the key's `parts` are the parameters from `first_parameter` on.
 pub(super) fn derive(
     plan: &Json,
     tables: &[&TableShape],
     parts: &[Option<Comparable>],
     first_parameter: usize,
-) -> Result<Vec<Rule>, String> {
+) -> Result<Vec<Rule>, PlanError> {
     let plan = Plan::new(plan)?;
     let tables: HashMap<_, _> =
         tables.iter().map(|table| (table.path.each_ref().map(String::as_str), *table)).collect();
@@ -147,7 +155,7 @@ pub(super) fn derive(
     let mut aliases = HashMap::new();
     for node in plan.nodes_with("Relation Name") {
         let path = [plan.text(node, "Schema"), plan.text(node, "Relation Name")];
-        let table = tables.get(&path).ok_or_else(|| format!("table {path:?}"))?;
+        let table = tables.get(&path).ok_or_else(|| PlanError::UnknownTable { path: path.map(str::to_owned) })?;
         aliases.entry(plan.text(node, "Alias")).and_modify(|scan| *scan = None).or_insert(Some(scans.len()));
         scans.push(Scan { node, table, bound: BTreeMap::new(), dependents: Vec::new(), via: None });
     }

@@ -5,6 +5,7 @@ use std::{collections::HashSet, iter::successors};
 use serde_json::Value as Json;
 
 use super::{
+    PlanError,
     condition::{Term, equalities},
     subplans,
 };
@@ -67,15 +68,14 @@ pub(super) struct Plan<'json> {
 }
 
 impl<'json> Plan<'json> {
-    /// Fails with the description of a node that is not known.
-    pub(super) fn new(root: &'json Json) -> Result<Self, String> {
+    pub(super) fn new(root: &'json Json) -> Result<Self, PlanError> {
         let mut plan =
             Self { nodes: vec![(root, None)], subquery_results: HashSet::new(), shared_subplans: HashSet::new() };
         let mut node = 0;
         while let Some((json, _)) = plan.nodes.get(node).copied() {
             let kind = plan.text(node, "Node Type");
             if !ROW_WISE.iter().chain(&MIXING).chain(&OTHER).any(|known| *known == kind) {
-                return Err(format!("node {kind:?}"));
+                return Err(PlanError::UnknownNode { kind: kind.to_owned() });
             }
             plan.nodes.extend(json["Plans"].as_array().into_iter().flatten().map(|child| (child, Some(node))));
             let words = plan.text(node, "Subplan Name").split([' ', ',', ')']);

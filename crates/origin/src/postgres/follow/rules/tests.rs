@@ -30,7 +30,7 @@ fn join(kind: &str, condition: &str, mut outer: Json, mut inner: Json) -> Json {
     json!({ "Node Type": "Hash Join", "Join Type": kind, "Hash Cond": condition, "Plans": [outer, inner] })
 }
 
-fn rules(plan: &Json) -> Result<Vec<Rule>, String> {
+fn rules(plan: &Json) -> Result<Vec<Rule>, PlanError> {
     let tables = [table(1, "a"), table(2, "b"), table(3, "c"), table(4, "hidden")];
     derive(plan, &Vec::from_iter(&tables), &[Some(Comparable::Integer), Some(Comparable::Text), None], 1)
 }
@@ -183,7 +183,8 @@ fn lookup_continues_with_the_rule_of_its_partner() {
 
 #[test]
 fn unknown_node_or_table_is_refused() {
-    assert_eq!(rules(&node("Limit", [node("Custom Scan", [])])), Err(r#"node "Custom Scan""#.to_owned()));
+    let error = rules(&node("Limit", [node("Custom Scan", [])])).unwrap_err();
+    assert_eq!(error.to_string(), r#"is run with an unknown node "Custom Scan""#);
     assert!(rules(&scan("z", "")).is_err());
     assert!(rules(&Json::Null).is_err());
 }

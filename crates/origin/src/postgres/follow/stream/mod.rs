@@ -63,9 +63,9 @@ pub(super) struct DatabaseFeed {
 }
 
 /// The subscribers of a stream, and those that wait to join it.
-struct Audience {
-    subscribers: Vec<Subscriber>,
-    newcomers: mpsc::UnboundedReceiver<Subscriber>,
+struct Subscribers {
+    active: Vec<Subscriber>,
+    pending: mpsc::UnboundedReceiver<Subscriber>,
     feed: Arc<DatabaseFeed>,
 }
 
@@ -89,26 +89,26 @@ impl DatabaseFeed {
         if let Some(first) = first {
             let (sender, receiver) = mpsc::unbounded_channel();
             *newcomers = Some(sender);
-            let audience = Audience { subscribers: vec![first], newcomers: receiver, feed: self.clone() };
-            tokio::spawn(async move { audience.serve(&analyser.servers).await });
+            let subscribers = Subscribers { active: vec![first], pending: receiver, feed: self.clone() };
+            tokio::spawn(async move { subscribers.serve(&analyser.servers).await });
         }
         self.hasten.notify_one();
         Ok(events)
     }
 }
 
-impl Audience {
-    /// Admits the newcomers, and forgets the subscribers that have left. Returns whether any has joined or left.
+impl Subscribers {
+    /// Admits the pending subscribers, and forgets those that have left. Returns whether any has joined or left.
     fn update(&mut self) -> bool {
-        let len = self.subscribers.len();
-        self.subscribers.extend(std::iter::from_fn(|| self.newcomers.try_recv().ok()));
-        let has_newcomer = self.subscribers.len() > len;
-        self.subscribers.retain(|subscriber| !subscriber.has_ended());
-        has_newcomer || self.subscribers.len() < len
+        let len = self.active.len();
+        self.active.extend(std::iter::from_fn(|| self.pending.try_recv().ok()));
+        let has_newcomer = self.active.len() > len;
+        self.active.retain(|subscriber| !subscriber.has_ended());
+        has_newcomer || self.active.len() < len
     }
 
     async fn wait_until_empty(&mut self) {
-        while !self.subscribers.is_empty() {
+        while !self.active.is_empty() {
             sleep(PING_INTERVAL / 4).await;
             self.update();
         }
@@ -117,12 +117,12 @@ impl Audience {
     /// Runs the stream until it fails or has no subscribers.
     async fn serve(mut self, servers: &PostgresServers) {
         let error = self.stream(servers).await.err();
-        let error = error.unwrap_or_else(closed_error);
-        self.newcomers.close();
-        while let Some(newcomer) = self.newcomers.recv().await {
-            self.subscribers.push(newcomer);
+        let error = error.unwrap_or(FollowError::StreamClosed);
+        self.pending.close();
+        while let Some(newcomer) = self.pending.recv().await {
+            self.active.push(newcomer);
         }
-        for subscriber in &mut self.subscribers {
+        for subscriber in &mut self.active {
             subscriber.end(error.clone()).await;
         }
     }
@@ -142,11 +142,6 @@ impl Audience {
 async fn keep_pinging(client: &Client) -> Result<!, FollowError> {
     loop {
         sleep(PING_INTERVAL).await;
-        let silent = |_| FollowError::Unavailable("the server does not answer any more".to_owned());
-        timeout(PING_TIME_MAX, check_settings(client)).await.map_err(silent)??;
+        timeout(PING_TIME_MAX, check_settings(client)).await.map_err(|_| FollowError::PingTimeout)??;
     }
-}
-
-fn closed_error() -> FollowError {
-    FollowError::Unavailable("the stream has just been closed".to_owned())
 }

@@ -6,12 +6,12 @@ use futures_util::{
     FutureExt, TryFutureExt,
     future::{join_all, try_join},
 };
-use larder_core::{Excerpt, internal::CONFIRMATION_INTERVAL};
+use larder_core::internal::CONFIRMATION_INTERVAL;
 use tokio::time::{Instant, sleep_until, timeout};
 use tokio_postgres::types::Type;
 
 use super::{
-    Audience, READ_SETTINGS, closed_error,
+    READ_SETTINGS, Subscribers,
     old_rows::OldRows,
     pgoutput::{Decoder, Message},
     row::RowChange,
@@ -45,7 +45,7 @@ const SILENCE_MAX: Duration = Duration::from_secs(90);
 
 pub(super) struct StreamReader<'feed> {
     control: &'feed DirectConnection,
-    audience: &'feed mut Audience,
+    subscribers: &'feed mut Subscribers,
     replication: Replication,
     decoder: Decoder,
     /// What the subscribers need of each table's rows.
@@ -75,19 +75,11 @@ enum Step {
     Read,
 }
 
-impl From<io::Error> for FollowError {
-    fn from(error: io::Error) -> Self {
-        let is_denied = error.kind() == io::ErrorKind::PermissionDenied;
-        let remedy = if is_denied { ": run ALTER ROLE … REPLICATION for Larder's user" } else { "" };
-        Self::Unavailable(format!("the replication stream has failed ({}){remedy}", Excerpt(error)))
-    }
-}
-
 impl<'feed> StreamReader<'feed> {
     pub(super) async fn start(
         control: &'feed DirectConnection,
         tls: PostgresTls,
-        audience: &'feed mut Audience,
+        subscribers: &'feed mut Subscribers,
     ) -> Result<Self, FollowError> {
         control.client().batch_execute(&format!("{BARRIER_SETTINGS}; {READ_SETTINGS}")).await?;
         let connecting = Replication::connect(&control.address, tls.clone(), &control.server);
@@ -95,16 +87,16 @@ impl<'feed> StreamReader<'feed> {
         let slot = format!("larder_{}", control.server.process);
         tokio::select! {
             started = replication.start(&slot) => started?,
-            () = audience.wait_until_empty() => {
+            () = subscribers.wait_until_empty() => {
                 // While it waits for a transaction, the server does not notice that its client has gone.
                 let cancel = "SELECT pg_cancel_backend(active_pid) FROM pg_replication_slots WHERE slot_name = $1";
                 control.client().execute_typed(cancel, &[(&slot, Type::TEXT)]).await?;
-                return Err(closed_error());
+                return Err(FollowError::StreamClosed);
             }
         }
         Ok(Self {
             control,
-            audience,
+            subscribers,
             replication,
             decoder: Decoder::default(),
             needs: Needs::new(),
@@ -131,8 +123,8 @@ impl<'feed> StreamReader<'feed> {
                 Step::Renew if self.old_rows.has_successor() => self.pass_barrier().await?,
                 Step::Renew => self.take_successor().await?,
                 Step::Confirm => {
-                    self.update_audience()?;
-                    if self.audience.subscribers.is_empty() {
+                    self.update_subscribers()?;
+                    if self.subscribers.active.is_empty() {
                         return Ok(self.replication.close().await?);
                     }
                     confirm_at = Instant::now() + CONFIRMATION_INTERVAL;
@@ -141,7 +133,7 @@ impl<'feed> StreamReader<'feed> {
                 Step::Read => {
                     report_at = Instant::now() + REPORT_INTERVAL;
                     self.read_what_has_arrived(report_at).await?;
-                    if self.audience.subscribers.iter().any(|subscriber| !subscriber.affected.is_empty()) {
+                    if self.subscribers.active.iter().any(|subscriber| !subscriber.affected.is_empty()) {
                         self.report().await?;
                     }
                 }
@@ -163,16 +155,16 @@ impl<'feed> StreamReader<'feed> {
             biased;
             () = sleep_until(renew_at.unwrap_or(confirm_at)), if renew_at.is_some() => Ok(Step::Renew),
             () = sleep_until(confirm_at) => Ok(Step::Confirm),
-            () = self.audience.feed.hasten.notified() => Ok(Step::Confirm),
+            () = self.subscribers.feed.hasten.notified() => Ok(Step::Confirm),
             readable = readable => readable.map(|()| Step::Read),
         }
     }
 
-    fn update_audience(&mut self) -> Result<(), FollowError> {
-        if self.audience.update() {
+    fn update_subscribers(&mut self) -> Result<(), FollowError> {
+        if self.subscribers.update() {
             self.fingerprint = None;
         }
-        let subscribers = &self.audience.subscribers;
+        let subscribers = &self.subscribers.active;
         let has_moved = subscribers.iter().any(|subscriber| subscriber.analysis.server.id != self.control.server.id);
         if has_moved { Err(FollowError::Moved) } else { Ok(()) }
     }
@@ -187,7 +179,7 @@ impl<'feed> StreamReader<'feed> {
         self.replication.confirm(position).await?;
         // A lookup may see a row that a later commit has moved, and so miss the keys that the row had before. That commit
         // covers them, so it is needed too, and its own lookups are shorter by one table.
-        let depth = self.audience.subscribers.iter().map(Subscriber::lookup_depth).max().unwrap_or(0);
+        let depth = self.subscribers.active.iter().map(Subscriber::lookup_depth).max().unwrap_or(0);
         for _ in 0..=depth {
             self.has_looked_up = false;
             self.pass_barrier().await?;
@@ -195,7 +187,7 @@ impl<'feed> StreamReader<'feed> {
                 break;
             }
         }
-        for subscriber in &mut self.audience.subscribers {
+        for subscriber in &mut self.subscribers.active {
             subscriber.confirm(as_of).await;
         }
         Ok(())
@@ -203,7 +195,7 @@ impl<'feed> StreamReader<'feed> {
 
     async fn check_catalog(&mut self) -> Result<(), FollowError> {
         let client = self.control.client();
-        let all = CatalogWatch::union(self.audience.subscribers.iter().map(|it| &*it.analysis.watch));
+        let all = CatalogWatch::union(self.subscribers.active.iter().map(|it| &*it.analysis.watch));
         let ((), fingerprint) =
             try_join(check_settings(client), self.fingerprinter.take(client, &all).err_into()).await?;
         if self.fingerprint.as_ref() == Some(&fingerprint) {
@@ -211,14 +203,14 @@ impl<'feed> StreamReader<'feed> {
         }
         self.fingerprint = Some(fingerprint);
         let mut outdated = Vec::new();
-        for subscriber in &mut self.audience.subscribers {
+        for subscriber in &mut self.subscribers.active {
             if self.fingerprinter.take(client, &subscriber.analysis.watch).await? != subscriber.analysis.fingerprint {
                 outdated.push(subscriber.analyse_again());
                 self.fingerprint = None;
             }
         }
         join_all(outdated).await;
-        self.needs = merge_needs(self.audience.subscribers.iter().map(|subscriber| &subscriber.query.needs));
+        self.needs = merge_needs(self.subscribers.active.iter().map(|subscriber| &subscriber.query.needs));
         self.old_rows.track(&self.needs);
         // The held snapshot and the remembered rows may be from before a migration. Their successor takes over at the next
         // barrier, and until then an outdated query invalidates everything, and a new one has nothing to invalidate.
@@ -281,7 +273,7 @@ impl<'feed> StreamReader<'feed> {
                 }
             }
             Message::Truncate { tables } => {
-                for subscriber in &mut self.audience.subscribers {
+                for subscriber in &mut self.subscribers.active {
                     subscriber.affected.add_truncation(&subscriber.query, &tables);
                 }
             }
@@ -309,7 +301,7 @@ impl<'feed> StreamReader<'feed> {
     async fn apply_batch(&mut self) {
         self.old_rows.complete(&mut self.batch, &self.needs).await;
         for change in self.batch.drain(..) {
-            for subscriber in &mut self.audience.subscribers {
+            for subscriber in &mut self.subscribers.active {
                 subscriber.affected.add_change(&subscriber.query.rules, &change);
             }
         }
@@ -319,7 +311,7 @@ impl<'feed> StreamReader<'feed> {
     async fn report(&mut self) -> Result<(), FollowError> {
         let client = self.control.client();
         wait_until_visible(client, &mut self.unseen).await?;
-        let subscribers = &mut self.audience.subscribers;
+        let subscribers = &mut self.subscribers.active;
         self.has_looked_up |= subscribers.iter().any(|subscriber| subscriber.affected.has_lookups());
         join_all(subscribers.iter_mut().map(|subscriber| subscriber.report(client))).await;
         Ok(())

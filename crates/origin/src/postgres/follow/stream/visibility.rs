@@ -26,9 +26,7 @@ pub(super) async fn wait_until_visible(client: &Client, transactions: &mut Vec<u
         let snapshot = Snapshot::parse(&snapshot)?;
         transactions.retain(|transaction| !snapshot.shows(*transaction));
         if began.elapsed() > INVISIBLE_TIME_MAX {
-            let message =
-                format!("a commit has not become visible for {INVISIBLE_TIME_MAX:?}: check the synchronous standbys");
-            return Err(FollowError::Unavailable(message));
+            return Err(FollowError::VisibilityTimeout(INVISIBLE_TIME_MAX));
         }
         if !transactions.is_empty() {
             // The commit may be waiting for this very stream.

@@ -143,7 +143,7 @@ impl<'feed> OldRows<'feed> {
         if let Some(expires_at) = self.held.as_ref().map(|held| held.taken_at + SNAPSHOT_AGE_MAX) {
             let is_expired = Instant::now() >= expires_at;
             if is_expired || timeout_at(expires_at, self.read_all(changes, needs, &mut found)).await.is_err() {
-                warn_of(&FollowError::Unavailable(format!("the stream lags by more than {SNAPSHOT_AGE_MAX:?}")));
+                warn_of(&FollowError::Lagging(SNAPSHOT_AGE_MAX));
                 self.release_all();
             }
         }
@@ -242,8 +242,7 @@ fn source_of(needs: &Needs, table: u32) -> Option<&OldRowSource> {
 }
 
 async fn in_time<T>(work: impl Future<Output = Result<T, FollowError>>) -> Result<T, FollowError> {
-    let silent = |_| FollowError::Unavailable(format!("the server has not answered within {SNAPSHOT_AGE_MAX:?}"));
-    timeout(SNAPSHOT_AGE_MAX, work).await.map_err(silent)?
+    timeout(SNAPSHOT_AGE_MAX, work).await.map_err(|_| FollowError::SnapshotTimeout(SNAPSHOT_AGE_MAX))?
 }
 
 fn warn_of(error: &FollowError) {
