@@ -32,6 +32,7 @@ pub use crate::{
     ports::{
         change_feed::{FeedServer, MOVE_TIME_MAX},
         loader::KeySpelling,
+        origin_scope::OriginScope,
         origin_store::Applied,
         query_feed::{CONFIRMATION_INTERVAL, FeedEvent, QueryFeed, QueryHazard, QuerySubscription},
         transport::LinkStatus,

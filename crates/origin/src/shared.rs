@@ -1,4 +1,4 @@
-//! [`SharedByKey`]: what the origins of one process share if they lead to the same database.
+//! [`SharedByKey`]: what origins share if they lead to the same database.
 
 use std::sync::{Arc, Weak};
 

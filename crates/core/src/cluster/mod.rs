@@ -60,6 +60,7 @@ use self::{
 };
 use crate::{
     Clock, Error, ErrorKind, Member, MemberState, Members, Moment, NodeIdentity, Transport, Version,
+    ports::origin_scope::OriginScope,
     stats::Counter,
     support::{NodeRuntime, Rule, is_enabled},
     types::HybridTime,
@@ -139,6 +140,7 @@ pub(crate) struct Cluster {
     last_greeting: tokio::sync::Mutex<Option<Instant>>,
     rng: Mutex<fastrand::Rng>,
     runtime: NodeRuntime,
+    pub(crate) origin_scope: OriginScope,
 }
 
 impl Cluster {
@@ -165,6 +167,7 @@ impl Cluster {
             view: ArcSwap::from_pointee(view),
             view_change_lock: Mutex::default(),
             view_changes: Counter::default(),
+            origin_scope: OriginScope::default(),
             known_members: KnownMembers::default(),
             runs: RunLog::default(),
             tenure_log: Mutex::default(),

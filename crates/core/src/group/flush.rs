@@ -176,7 +176,8 @@ impl Store for MeteredStore {
             let (origin, reads_back) = (&self.path.origin, self.store.reads_back());
             let flushes = Vec::from_iter(updates.iter().map(|it| (it.key.clone(), it.version, ttl_and_tags(it))));
             let updates = updates.into_iter().map(|update| origin.as_spelled(update)).collect();
-            let results = self.store.flush_and_confirm(updates).await;
+            let flush = async { self.store.flush_and_confirm(updates).await };
+            let results = self.path.cluster.origin_scope.enter(flush).await;
             timer.finish(&results);
             let note = |((key, version, metadata), result): ((Key, _, Option<Value>), Result<Applied, UpdateError>)| {
                 let is_doubtful =

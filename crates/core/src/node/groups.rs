@@ -119,6 +119,13 @@ impl Node {
         writes: OriginWrites,
         prepare: PrepareGroup<'_>,
     ) -> Result<Group, Error> {
+        let scope = &self.0.cluster.origin_scope;
+        if let Some(loader) = &loader {
+            loader.attach_loader(scope);
+        }
+        if let OriginWrites::Through(store) | OriginWrites::Behind(store, _) = &writes {
+            store.attach_store(scope);
+        }
         let mode = match (&loader, writes) {
             (_, OriginWrites::None) | (None, OriginWrites::Aside) => GroupWriteMode::None,
             (Some(_), OriginWrites::Aside) => GroupWriteMode::Aside,

@@ -41,7 +41,7 @@ use crate::{
     Clock, Error, ErrorKind, Found, Key, LoadError, LoadRequest, Loaded, Loader, Members, Store, Update, UpdateError,
     Value,
     cluster::Cluster,
-    ports::origin_store::Applied,
+    ports::{origin_scope::OriginScope, origin_store::Applied},
     stats::{OriginStats, RequestResult},
     trace::{OpenSpan, SpanKind, within},
 };
@@ -50,6 +50,7 @@ pub(crate) struct Origin {
     loader: Arc<dyn Loader>,
     /// The target of writes, if the group writes through.
     store: Option<Arc<dyn Store>>,
+    scope: OriginScope,
     limiter: OriginLimiter,
     breaker: CircuitBreaker,
     pub(crate) log: OriginLog,
@@ -124,6 +125,7 @@ impl Origin {
         Self {
             loader,
             store,
+            scope: cluster.origin_scope.clone(),
             limiter,
             log,
             breaker: CircuitBreaker::new(seed),
@@ -230,7 +232,7 @@ impl Origin {
         let (start, deadline, running) = (clock.now(), update.deadline, OriginCall::write(self, &update.key, permit));
         let key = update.key.clone();
         let updating = pin!(AssertUnwindSafe(async { store.update_and_confirm(update).await }).catch_unwind());
-        let updating = running.run(updating);
+        let updating = self.scope.enter(running.run(updating));
         let span = OpenSpan::child_of_current("larder.origin.write", SpanKind::Client);
         let updated = within(span.as_deref(), pin!(tokio::time::timeout_at(deadline, updating))).await;
         let (result, label) = match updated {
@@ -441,7 +443,7 @@ impl Origin {
         let start = clock.now();
         // A loader may panic before its first await, too.
         let loading = pin!(AssertUnwindSafe(async { call(deadline).await }).catch_unwind());
-        let loading = running.run(loading);
+        let loading = self.scope.enter(running.run(loading));
         let span = OpenSpan::child_of_current("larder.origin.load", SpanKind::Client);
         let loaded = within(span.as_deref(), pin!(tokio::time::timeout_at(deadline, loading))).await;
         let (result, label) = match loaded {

@@ -5,7 +5,7 @@ use std::{future::ready, slice, sync::Arc, time::Duration};
 use futures_util::future::BoxFuture;
 use tokio::time::Instant;
 
-use super::query_feed::QueryFeed;
+use super::{origin_scope::OriginScope, query_feed::QueryFeed};
 use crate::{Key, LoadError, Value, store::KeyTags};
 
 /// A request to load one key from an origin.
@@ -114,6 +114,10 @@ impl KeySpelling {
 pub trait Loader: Send + Sync + 'static {
     /// Loads one key.
     fn load(&self, request: LoadRequest) -> BoxFuture<'_, Result<Loaded, LoadError>>;
+
+    /// Lets the loader share connections with the other origins of a node. It stays in the first scope that it gets.
+    #[doc(hidden)]
+    fn attach_loader(&self, _scope: &OriginScope) {}
 
     /// Returns the origin's host or file, without credentials, for the log.
     fn address(&self) -> Option<&str> {

@@ -3,6 +3,7 @@
 pub(crate) mod change_feed;
 pub(crate) mod loader;
 pub(crate) mod membership;
+pub(crate) mod origin_scope;
 pub(crate) mod origin_store;
 pub(crate) mod query_feed;
 pub(crate) mod transport;

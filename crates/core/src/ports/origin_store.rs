@@ -5,6 +5,7 @@ use std::sync::Arc;
 use futures_util::future::BoxFuture;
 use tokio::time::Instant;
 
+use super::origin_scope::OriginScope;
 use crate::{Change, Key, UpdateError, Version};
 
 /// A request to apply one change at an origin.
@@ -65,6 +66,10 @@ pub enum Applied {
 pub trait Store: Send + Sync + 'static {
     /// Applies one change. Deleting a missing key is not an error.
     fn update(&self, update: Update) -> BoxFuture<'_, Result<(), UpdateError>>;
+
+    /// Like [`Loader::attach_loader`](crate::Loader::attach_loader).
+    #[doc(hidden)]
+    fn attach_store(&self, _scope: &OriginScope) {}
 
     /// Returns the maximum batch size for [`update_many`](Self::update_many). The default, 1, disables batching.
     fn update_batch_len_max(&self) -> usize {

@@ -196,8 +196,9 @@ impl PostgresConfig {
     /// Sets the maximum number of connections. Defaults to 10; must be at least 1. Requests wait when all are in use.
     /// Writes leave a quarter of them to loads.
     ///
-    /// The origins of a process that have the same `url` and `ca_file` share one pool, whose size is the largest of
-    /// their limits. Up to half of it is held back for those that use no connection at the moment.
+    /// The origins of a node that have the same `url` and `ca_file` share one pool, whose size is the largest of their
+    /// limits. Up to half of it is held back for those that use no connection at the moment. An origin belongs to the
+    /// first node that uses it in a group, and has a pool of its own until then.
     #[must_use]
     pub const fn connections_max(mut self, connections: usize) -> Self {
         self.connections_max = connections;

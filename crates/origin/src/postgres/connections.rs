@@ -1,11 +1,10 @@
-//! [`SharedConnections`]: the connections to one database, which all origins with the same URL use in turn.
+//! [`SharedConnections`]: the connections to one database, which a node's origins with the same URL use in turn.
 //!
 //! A server allows only so many connections, and the application needs most of them. A pool for each group would
 //! multiply Larder's by the number of groups.
 
 use std::{
     collections::HashMap,
-    path::{Path, PathBuf},
     sync::{
         Arc, Weak,
         atomic::{AtomicBool, AtomicU64, Ordering},
@@ -13,6 +12,7 @@ use std::{
     time::Duration,
 };
 
+use larder_core::LogLimit;
 use parking_lot::Mutex;
 use tokio::{
     runtime::Handle,
@@ -29,9 +29,8 @@ use super::{
     servers::CLOSE_TIME_MAX,
     statement::{PreparedStatements, is_read_only, is_statement_name_error},
     tls::PostgresTls,
-    url::PostgresUrl,
 };
-use crate::{renewal::RenewalTimer, shared::SharedByKey};
+use crate::renewal::RenewalTimer;
 
 /// The timeout of a liveness check: one round trip, plus slack for a busy server.
 const PING_TIMEOUT: Duration = Duration::from_secs(1);
@@ -42,8 +41,6 @@ const CANCEL_TIME_MAX: Duration = Duration::from_secs(1);
 /// How often a busy connection checks that its server is still the primary, if it was chosen as that.
 const PRIMARY_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-static DATABASES: SharedByKey<(PostgresUrl, Option<PathBuf>), SharedConnections> = SharedByKey::new();
-
 #[derive(Default)]
 pub(super) struct SharedConnections {
     pub(super) quota: Arc<Quota>,
@@ -52,6 +49,7 @@ pub(super) struct SharedConnections {
     pub(super) users: Mutex<Vec<Weak<PostgresPoolState>>>,
     /// Set when a connection that looked direct lost its named statements. Disables named statements from then on.
     pub(super) are_names_unreliable: AtomicBool,
+    pub(super) catalog_warnings: LogLimit,
     idle: Mutex<IdleConnections>,
 }
 
@@ -85,10 +83,6 @@ pub(super) struct RawConnection {
 }
 
 impl SharedConnections {
-    pub(super) fn of(target: &PostgresUrl, ca_file: Option<&Path>) -> Arc<Self> {
-        DATABASES.get((target.clone(), ca_file.map(Path::to_owned)))
-    }
-
     pub(super) fn put_back(&self, connection: Arc<RawConnection>) {
         let mut idle = self.idle.lock();
         if idle.renewed_at.is_some_and(|renewed_at| connection.opened_at < renewed_at) {

@@ -3,8 +3,6 @@
 //! PostgreSQL rounds a key when it inserts it, but not when it compares it. A put of `1.005` would change the row
 //! `1.01`, whose cached value would become stale, and no load would ever find `1.005`. Such a put is refused.
 
-use std::sync::LazyLock;
-
 use larder_core::LogLimit;
 use tokio_postgres::{Client, Error, error::SqlState, types::Type};
 
@@ -40,7 +38,12 @@ pub(super) enum KeyPrecision {
 impl KeyPrecision {
     /// Looks up the column that `select` compares with the key, in the table into which `upsert` inserts. Returns
     /// `None` if it keeps every key, or if the statements don't show the column.
-    pub(super) async fn find(client: &Client, select: &str, upsert: &str) -> Result<Option<Self>, Error> {
+    pub(super) async fn find(
+        client: &Client,
+        select: &str,
+        upsert: &str,
+        warnings: &LogLimit,
+    ) -> Result<Option<Self>, Error> {
         if !matches!(KeyUse::of(select), KeyUse::Compared { .. }) {
             return Ok(None);
         }
@@ -48,8 +51,7 @@ impl KeyPrecision {
         let Some(column) = find_key_column(select) else { return Ok(None) };
         let rows = match client.query_typed(COLUMN_TYPE, &[(&table, Type::TEXT), (&column, Type::TEXT)]).await {
             Err(error) if is_catalog_unreadable(&error) => {
-                static WARNINGS: LazyLock<LogLimit> = LazyLock::new(LogLimit::default);
-                if WARNINGS.admit(&table).is_some() {
+                if warnings.admit(&table).is_some() {
                     let state = error.code().map(SqlState::code);
                     tracing::warn!(table, state, "can't read pg_catalog, so puts of rounded keys are not refused");
                 }

@@ -38,8 +38,9 @@ use futures_util::{
 };
 use larder_core::{
     Error, Key, LoadError, LoadRequest, Loaded, Loader,
-    internal::{KeySpelling, KeyTags, QueryFeed},
+    internal::{KeySpelling, KeyTags, OriginScope, QueryFeed},
 };
+use tokio::time::Instant;
 use tokio_postgres::{
     Row,
     error::{DbError, SqlState},
@@ -48,15 +49,13 @@ use tokio_postgres::{
 pub use self::{changes::PostgresChanges, config::PostgresConfig, follow::Explanation};
 use self::{
     column_type::{ColumnType, ColumnValue},
-    connections::SharedConnections,
     follow::QueryFollower,
     key_type::KeyType,
     lock_wait::WriteTurns,
     pool::{ConnectError, PooledConnection, PostgresPool},
     quota::Purpose,
-    servers::PostgresServers,
+    servers::Endpoint,
     statement::{PreparedSelect, SqlStatements, is_stale_statement},
-    tls::PostgresTls,
 };
 use crate::{
     ConfigError, SqlFormat,
@@ -103,17 +102,29 @@ use crate::{
 /// # }
 /// ```
 pub struct PostgresOrigin {
-    pool: PostgresPool,
+    endpoint: Endpoint,
+    /// Where the changes come from, if the query is followed.
+    feed_endpoint: Option<Endpoint>,
+    connections_max: usize,
+    /// Set once the origin belongs to a node.
+    attached: OnceLock<DatabaseAccess>,
+    /// Serves the calls before that.
+    standalone: OnceLock<DatabaseAccess>,
     write_turns: WriteTurns,
     sql: SqlStatements,
     pattern: Arc<KeyPattern>,
-    follower: Option<Arc<QueryFollower>>,
     batch_len_max: usize,
     reads_back: bool,
     address: Box<str>,
     definition: String,
     source: String,
     unknown_spellings: OnceLock<&'static str>,
+}
+
+/// An origin's share of the connections and of the feed that one [`OriginScope`] has for its database.
+struct DatabaseAccess {
+    pool: PostgresPool,
+    follower: Option<Arc<QueryFollower>>,
 }
 
 impl PostgresOrigin {
@@ -124,28 +135,28 @@ impl PostgresOrigin {
     /// Fails as [`PostgresConfig::check`] does, or if `ca_file` is invalid.
     pub fn new(config: PostgresConfig) -> Result<Self, ConfigError> {
         let (target, pattern) = config.parse()?;
-        let tls = PostgresTls::new(&target.security, config.ca_file.as_deref())?;
-        let shared = SharedConnections::of(&target, config.ca_file.as_deref());
-        let (sql, login) = (&config.sql, target.hosts.first());
+        let endpoint = Endpoint::new(target, config.ca_file.clone())?;
+        let feed_url = config.follows.then(|| config.parse_listen_url()).transpose()?;
+        let feed_endpoint = feed_url.map(|url| Endpoint::new(url, config.ca_file.clone())).transpose()?;
+        let (sql, login) = (&config.sql, endpoint.url.hosts.first());
         let definition = define_reads("postgres", &sql.select, sql.select_many.as_deref(), sql.format)
             .with("database", login.and_then(|login| login.get_dbname()))
             .with("user", login.and_then(|login| login.get_user()))
             .with("options", login.and_then(|login| login.get_options()))
             .with("key", &config.key)
             .with("follow", config.follows.then_some(true));
-        let (source, address) = (servers::identify(&target), servers::describe(&target));
-        let servers = PostgresServers::new(target, tls);
-        let pool = PostgresPool::new(shared, servers, sql.clone(), pattern.clone(), config.connections_max);
-        let follower = config.follows.then(|| QueryFollower::new(&config, &pool)).transpose()?.map(Arc::new);
         let PostgresConfig { sql, batch_len_max, connections_max, reads_back, .. } = config;
         Ok(Self {
             definition: definition.into_text(),
-            source,
+            source: servers::identify(&endpoint.url),
             reads_back,
-            address,
-            pool,
+            address: servers::describe(&endpoint.url),
+            endpoint,
+            feed_endpoint,
+            connections_max,
+            attached: OnceLock::new(),
+            standalone: OnceLock::new(),
             pattern,
-            follower,
             write_turns: WriteTurns::new(connections_max),
             sql,
             batch_len_max,
@@ -162,7 +173,14 @@ impl PostgresOrigin {
     /// Fails if the server rejects the login in `url`, or if `select`, `select_many`, `upsert`, `delete` or
     /// `upsert_many` is invalid. With `follow`, it also fails if `select` can't be followed, or `url` leads to a standby.
     pub async fn check(&self) -> Result<bool, ConfigError> {
-        match self.pool.acquire_verified().await {
+        let checked = self.check_settings().await;
+        self.close_standalone_connections();
+        checked
+    }
+
+    async fn check_settings(&self) -> Result<bool, ConfigError> {
+        let DatabaseAccess { pool, follower } = self.access();
+        match pool.acquire_verified().await {
             Ok(connection) => {
                 // What holds for the empty value holds for all.
                 if let Some(reason) = connection.prepared().spellings.iter().find_map(|part| part.why_unknown(b"")) {
@@ -173,7 +191,7 @@ impl PostgresOrigin {
             Err(ConnectError::Unavailable(_) | ConnectError::NotReady(_)) => return Ok(false),
             Err(ConnectError::Misconfigured(error)) => return Err(error),
         }
-        if let Some(follower) = &self.follower {
+        if let Some(follower) = follower {
             follower.check_settings().await?;
         }
         Ok(true)
@@ -185,7 +203,10 @@ impl PostgresOrigin {
     ///
     /// Fails without [`follow`](PostgresConfig::follow), if `select` can't be followed, or if the server can't be reached.
     pub async fn explain(&self) -> Result<Explanation, LoadError> {
-        self.follower.as_ref().ok_or("the origin does not follow its query: set follow")?.explain().await
+        let follower = self.access().follower.as_ref().ok_or("the origin does not follow its query: set follow")?;
+        let explained = follower.explain().await;
+        self.close_standalone_connections();
+        explained
     }
 
     /// Returns the origin's definition together with the statements that write.
@@ -196,23 +217,64 @@ impl PostgresOrigin {
         define_writes(&self.definition, [upsert, upsert_many, delete].map(Option::as_deref))
     }
 
+    fn access(&self) -> &DatabaseAccess {
+        if let Some(attached) = self.attached.get() {
+            return attached;
+        }
+        match OriginScope::current() {
+            Some(scope) => self.attach(&scope),
+            None => self.standalone.get_or_init(|| self.access_in(&OriginScope::default())),
+        }
+    }
+
+    fn attach(&self, scope: &OriginScope) -> &DatabaseAccess {
+        self.attached.get_or_init(|| {
+            let attached = self.access_in(scope);
+            if let Some(standalone) = self.standalone.get() {
+                attached.pool.succeed(&standalone.pool);
+            }
+            attached
+        })
+    }
+
+    fn access_in(&self, scope: &OriginScope) -> DatabaseAccess {
+        let Self { endpoint, feed_endpoint, sql, pattern, connections_max, .. } = self;
+        let shared = endpoint.shared(scope);
+        let pool = PostgresPool::new(shared, endpoint.servers(), sql.clone(), pattern.clone(), *connections_max);
+        let follow = |feed| Arc::new(QueryFollower::new(scope, feed, &endpoint.url, &pool, &sql.select));
+        let follower = feed_endpoint.as_ref().map(follow);
+        DatabaseAccess { pool, follower }
+    }
+
+    /// A program may check all its origins before it opens a group, and they must not keep a connection each.
+    fn close_standalone_connections(&self) {
+        if let Some(standalone) = self.standalone.get() {
+            standalone.pool.retire_connections_from_before(Instant::now());
+        }
+    }
+
+    const fn is_followed(&self) -> bool {
+        self.feed_endpoint.is_some()
+    }
+
     fn report_unknown_spellings(&self, reason: &'static str) {
         // A change of a followed row invalidates all spellings of its key.
-        if self.follower.is_none() && self.unknown_spellings.set(reason).is_ok() {
+        if !self.is_followed() && self.unknown_spellings.set(reason).is_ok() {
             warn_of_unknown_spellings(&self.sql.select, reason);
         }
     }
 
     async fn acquire_for_load(&self) -> Result<PooledConnection, ConnectError> {
-        match &self.follower {
+        let DatabaseAccess { pool, follower } = self.access();
+        match follower {
             Some(follower) => follower.acquire().await,
-            None => self.pool.acquire(Purpose::Load).await,
+            None => pool.acquire(Purpose::Load).await,
         }
     }
 
     /// Returns a connection that has run a query, and what is needed to turn the query's rows into results.
     async fn finish_load(&self, connection: PooledConnection, error: Option<&tokio_postgres::Error>) -> LoadEnd<'_> {
-        let is_cacheable = match &self.follower {
+        let is_cacheable = match &self.access().follower {
             Some(follower) if error.is_none() => follower.is_followed_at(&connection).await,
             _ => true,
         };
@@ -267,6 +329,10 @@ impl Loader for PostgresOrigin {
         })
     }
 
+    fn attach_loader(&self, scope: &OriginScope) {
+        self.attach(scope);
+    }
+
     fn definition(&self) -> Option<String> {
         Some(self.definition.clone())
     }
@@ -282,10 +348,12 @@ impl Loader for PostgresOrigin {
     fn key_spelling(&self, key: &Key) -> KeySpelling {
         // A change of a followed row invalidates all spellings of its key. Without writes, they need not share an
         // entry, and a migration that tells them apart then shows as soon as any other change.
-        if self.follower.is_some() && !self.takes_writes() {
+        if self.is_followed() && !self.takes_writes() {
             return KeySpelling::Canonical;
         }
-        let Some(spellings) = self.pool.spellings() else { return KeyType::guess_spelling(&self.pattern, key) };
+        let Some(spellings) = self.access().pool.spellings() else {
+            return KeyType::guess_spelling(&self.pattern, key);
+        };
         let canonical =
             self.pattern.respell(key, |place, part| spellings[place].key_type.canonical(part).map(Cow::into_owned));
         let is_stored = spellings[0].key_type == KeyType::Citext;
@@ -297,7 +365,7 @@ impl Loader for PostgresOrigin {
     }
 
     fn has_unknown_spellings(&self, key: &Key) -> bool {
-        let Some(spellings) = self.pool.spellings().filter(|_| self.follower.is_none()) else { return false };
+        let Some(spellings) = self.access().pool.spellings().filter(|_| !self.is_followed()) else { return false };
         let parts = self.pattern.split(key.as_bytes()).unwrap_or_default();
         let reason = spellings.iter().zip(parts).find_map(|(spelling, part)| spelling.why_unknown(&part));
         reason.inspect(|reason| self.report_unknown_spellings(reason)).is_some()
@@ -308,11 +376,11 @@ impl Loader for PostgresOrigin {
     }
 
     fn key_tags(&self) -> Option<Arc<dyn KeyTags>> {
-        (self.follower.is_some() || !self.pattern.is_plain()).then(|| self.pattern.clone() as _)
+        (self.is_followed() || !self.pattern.is_plain()).then(|| self.pattern.clone() as _)
     }
 
     fn query_feed(&self) -> Option<Arc<dyn QueryFeed>> {
-        self.follower.clone().map(|follower| follower as _)
+        self.access().follower.clone().map(|follower| follower as _)
     }
 
     fn unknown_spellings(&self) -> Option<&'static str> {
@@ -320,7 +388,7 @@ impl Loader for PostgresOrigin {
     }
 
     fn learn_key_spellings(&self) -> BoxFuture<'_, ()> {
-        Box::pin(self.pool.learn_key_type())
+        Box::pin(self.access().pool.learn_key_type())
     }
 
     fn batch_len_max(&self) -> usize {

@@ -91,6 +91,15 @@ impl PostgresPool {
         Self(state)
     }
 
+    /// Takes over what the same origin has learned through another pool, and closes that pool's connections.
+    pub(super) fn succeed(&self, former: &Self) {
+        *self.0.spellings.lock() = former.spellings();
+        if former.0.batch_warning.is_completed() {
+            self.0.batch_warning.call_once(|| ());
+        }
+        former.retire_connections_from_before(Instant::now());
+    }
+
     /// Returns how each part of a key may be spelled, unless the server has never been reached.
     pub(super) fn spellings(&self) -> Option<Arc<[PartSpelling]>> {
         self.0.spellings.lock().clone()
@@ -239,14 +248,15 @@ impl PostgresPoolState {
     }
 
     async fn prepare(&self, raw: Arc<RawConnection>) -> Result<PreparedConnection, ConnectError> {
-        let are_names_unreliable = &self.shared.are_names_unreliable;
+        let SharedConnections { are_names_unreliable, catalog_warnings, .. } = &*self.shared;
         if raw.is_session.load(Ordering::Relaxed) && !are_names_unreliable.load(Ordering::Relaxed) {
-            match PreparedStatements::in_session(&raw.client, &self.sql, &self.pattern).await {
+            match PreparedStatements::in_session(&raw.client, &self.sql, &self.pattern, catalog_warnings).await {
                 Err(PrepareError::NameConflict) => are_names_unreliable.store(true, Ordering::Relaxed),
                 prepared => return Ok(self.adopt(raw, prepared?)),
             }
         }
-        let prepared = PreparedStatements::in_transaction(&raw.client, &self.sql, &self.pattern).await?;
+        let prepared =
+            PreparedStatements::in_transaction(&raw.client, &self.sql, &self.pattern, catalog_warnings).await?;
         Ok(self.adopt(raw, prepared))
     }
 

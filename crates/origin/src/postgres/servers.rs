@@ -5,11 +5,16 @@
 
 use std::{
     net::SocketAddr,
-    sync::atomic::{AtomicUsize, Ordering},
+    path::PathBuf,
+    sync::{
+        Arc,
+        atomic::{AtomicUsize, Ordering},
+    },
     time::Duration,
 };
 
 use futures_util::future::BoxFuture;
+use larder_core::internal::OriginScope;
 use tokio::{
     net::lookup_host,
     time::{Instant, timeout_at},
@@ -17,6 +22,7 @@ use tokio::{
 use tokio_postgres::{Config, config::Host};
 
 use super::{pool::ConnectError, role::ServerRole, tls::PostgresTls, url::PostgresUrl};
+use crate::{ConfigError, shared::SharedByKey};
 
 /// The timeout for connecting and preparing statements. It must leave time for the load within a `hard_timeout` of 10
 /// s. It is divided among the hosts, and then among each host's addresses.
@@ -25,6 +31,14 @@ pub(super) const CONNECT_TIME_MAX: Duration = Duration::from_secs(5);
 /// How long a connection that is no longer needed has to take its leave. The server counts one that just closes as
 /// abandoned, and may log an error.
 pub(super) const CLOSE_TIME_MAX: Duration = Duration::from_secs(1);
+
+/// A URL with its TLS settings. The origins of a node share their connections if they have equal endpoints.
+#[derive(Clone)]
+pub(super) struct Endpoint {
+    pub(super) url: PostgresUrl,
+    ca_file: Option<PathBuf>,
+    tls: PostgresTls,
+}
 
 /// The hosts of one database, in the order in which they are tried.
 pub(super) struct PostgresServers {
@@ -45,6 +59,22 @@ struct Misses {
     /// The addresses whose servers have another role.
     other_roles: Vec<Config>,
     has_timed_out: bool,
+}
+
+impl Endpoint {
+    pub(super) fn new(url: PostgresUrl, ca_file: Option<PathBuf>) -> Result<Self, ConfigError> {
+        let tls = PostgresTls::new(&url.security, ca_file.as_deref())?;
+        Ok(Self { url, ca_file, tls })
+    }
+
+    pub(super) fn servers(&self) -> PostgresServers {
+        PostgresServers::new(self.url.clone(), self.tls.clone())
+    }
+
+    /// Returns the one `T` that `scope` has for this endpoint.
+    pub(super) fn shared<T: Default + Send + Sync + 'static>(&self, scope: &OriginScope) -> Arc<T> {
+        scope.get::<SharedByKey<_, T>>().get((self.url.clone(), self.ca_file.clone()))
+    }
 }
 
 impl PostgresServers {

@@ -10,7 +10,7 @@ use futures_util::{
     TryStreamExt,
     future::{join_all, try_join3},
 };
-use larder_core::{Excerpt, Version};
+use larder_core::{Excerpt, LogLimit, Version};
 use tokio::time::Instant;
 use tokio_postgres::{
     Client, Error, Row, RowStream, Statement,
@@ -236,6 +236,7 @@ impl PreparedStatements {
         sql: &SqlStatements,
         pattern: &KeyPattern,
         use_names: bool,
+        warnings: &LogLimit,
     ) -> Result<Self, PrepareError> {
         let prepared_at = Instant::now();
         let selects = async {
@@ -276,7 +277,8 @@ impl PreparedStatements {
         if let Some(upsert_sql) = &sql.upsert
             && select.key_types[0].may_have_precision()
         {
-            let precision = KeyPrecision::find(client, &sql.select, upsert_sql).await.map_err(PrepareError::Failed)?;
+            let found = KeyPrecision::find(client, &sql.select, upsert_sql, warnings).await;
+            let precision = found.map_err(PrepareError::Failed)?;
             for write in upsert.iter_mut().chain(&mut upsert_many) {
                 write.key_precision = precision;
             }
@@ -299,8 +301,9 @@ impl PreparedStatements {
         client: &Client,
         sql: &SqlStatements,
         pattern: &KeyPattern,
+        warnings: &LogLimit,
     ) -> Result<Self, PrepareError> {
-        Self::new(client, sql, pattern, true).await
+        Self::new(client, sql, pattern, true, warnings).await
     }
 
     /// Validates the statements through a pooler and learns their parameter types. Uses a single transaction to stay in
@@ -309,10 +312,11 @@ impl PreparedStatements {
         client: &Client,
         sql: &SqlStatements,
         pattern: &KeyPattern,
+        warnings: &LogLimit,
     ) -> Result<Self, PrepareError> {
         for skip_count in NAMES_TO_SKIP {
             client.batch_execute("BEGIN").await.map_err(PrepareError::Failed)?;
-            let prepared = Self::new(client, sql, pattern, false).await;
+            let prepared = Self::new(client, sql, pattern, false, warnings).await;
             if !matches!(prepared, Err(PrepareError::NameConflict)) {
                 let end = if prepared.is_ok() { "COMMIT" } else { "ROLLBACK" };
                 client.batch_execute(end).await.map_err(PrepareError::Failed)?;

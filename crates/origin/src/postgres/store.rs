@@ -5,7 +5,7 @@ use std::{slice, sync::atomic::Ordering, time::Duration};
 use futures_util::future::{BoxFuture, join_all};
 use larder_core::{
     Change, Key, Store, Update, UpdateError,
-    internal::{Applied, Halves},
+    internal::{Applied, Halves, OriginScope},
 };
 use tokio::time::{Instant, sleep, timeout_at};
 use tokio_postgres::Error;
@@ -115,7 +115,7 @@ impl PostgresOrigin {
 
     async fn attempt(&self, updates: &[Update]) -> WriteAttempt {
         let turn = self.write_turns.acquire(updates.len()).await;
-        let mut connection = match self.pool.acquire(Purpose::Write).await {
+        let mut connection = match self.access().pool.acquire(Purpose::Write).await {
             Ok(connection) => connection,
             Err(error) => return WriteAttempt::unreached(updates.len(), &error.into()),
         };
@@ -467,6 +467,10 @@ fn cut_off_error() -> UpdateError {
 impl Store for PostgresOrigin {
     fn update(&self, update: Update) -> BoxFuture<'_, Result<(), UpdateError>> {
         Box::pin(async { self.write(update).await.map(drop) })
+    }
+
+    fn attach_store(&self, scope: &OriginScope) {
+        self.attach(scope);
     }
 
     fn update_and_confirm(&self, update: Update) -> BoxFuture<'_, WriteResult> {

@@ -14,7 +14,7 @@ use parking_lot::{Mutex, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use percent_encoding::percent_decode_str;
 use rusqlite::{Connection, OpenFlags, ffi};
 
-use crate::shared::SharedByKey;
+use super::process::OPEN_FILES;
 
 /// The file name suffixes of the write-ahead log and its index.
 const WAL_SUFFIXES: [&str; 2] = ["-wal", "-shm"];
@@ -23,12 +23,10 @@ const WAL_SUFFIXES: [&str; 2] = ["-wal", "-shm"];
 pub(super) const STALE_WAL_ERROR: &str = "the database file was replaced, but the old write-ahead log still exists: \
     if nothing has written to the new file, delete the database's -wal and -shm files, and otherwise restart the node";
 
-static PATHS: SharedByKey<Arc<Path>, PathUsers> = SharedByKey::new();
-
 /// The connections to one path. Any one that stays open keeps the WAL index of a replaced database in force, so the
 /// readers and writers of all origins must close theirs together.
 #[derive(Default)]
-struct PathUsers {
+pub(super) struct PathUsers {
     /// The file that the connections have open. Each holds the read lock while it is in use.
     in_use: RwLock<Option<FileId>>,
     idle: Mutex<Vec<FileConnection>>,
@@ -85,7 +83,7 @@ impl SqliteFile {
             found.connection.path().filter(|path| !path.is_empty()).map(|found| unresolved_path(url, found));
         drop(found);
         if let Some(file) = &database.file {
-            database.users = PATHS.get(file.clone());
+            database.users = OPEN_FILES.users.get(file.clone());
         }
         database.run_blocking(|_| ())?;
         Ok(database)

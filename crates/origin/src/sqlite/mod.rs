@@ -2,6 +2,7 @@
 
 mod file;
 mod key;
+mod process;
 mod read_pool;
 mod row;
 mod select;

@@ -1,7 +1,7 @@
 //! A pool of read-only SQLite connections. Each query runs on a blocking thread.
 //!
 //! Outside WAL mode, all readers of a process share one lock on the file. If their queries overlapped, they would never
-//! release it, and no other process could commit. So they take turns, also across origins.
+//! release it, and no other process could commit. So they take turns, also across origins and nodes.
 
 use std::{
     sync::{
@@ -15,8 +15,8 @@ use larder_core::{Error, Excerpt};
 use rusqlite::{Connection, ErrorCode, OpenFlags, limits::Limit};
 use tokio::sync::Mutex;
 
-use super::file::SqliteFile;
-use crate::{blocking::BlockingPool, shared::SharedByKey, too_large};
+use super::{file::SqliteFile, process::OPEN_FILES};
+use crate::{blocking::BlockingPool, too_large};
 
 /// The maximum number of read connections. Reads scale with cores, and each connection uses up to 2 MiB of page cache.
 const CONNECTIONS_MAX: usize = 8;
@@ -31,9 +31,6 @@ pub(super) const INSTRUCTIONS_PER_CANCEL_CHECK: i32 = 10_000;
 /// The lower bound for SQLite's string and blob size limit, in bytes. The limit caps memory use on huge values, but
 /// must fit intermediate values and a batch's keys even if the group's value limit is small.
 const LENGTH_LIMIT_MIN: usize = 16 * 1024 * 1024;
-
-/// The turn to read each file that is not in WAL mode, by its resolved path.
-static READ_TURNS: SharedByKey<Option<String>, Mutex<()>> = SharedByKey::new();
 
 /// A bounded pool of read-only connections, opened on demand.
 pub(super) struct SqliteReadPool {
@@ -51,7 +48,8 @@ impl SqliteReadPool {
         // SQLite opens files lazily. Read the header now to detect an invalid file.
         database.run_blocking(|connection| connection.pragma_query_value(None, "schema_version", |_| Ok(())))??;
         let is_wal = Arc::new(database.run_blocking(|connection| is_wal(connection))??.into());
-        let turn = READ_TURNS.get(database.run_blocking(|connection| connection.path().map(str::to_owned))?);
+        let path = database.run_blocking(|connection| connection.path().map(str::to_owned))?;
+        let turn = OPEN_FILES.read_turns.get(path);
         Ok(Self { database, threads: BlockingPool::new(CONNECTIONS_MAX), is_wal, turn })
     }
 

@@ -5,7 +5,10 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use futures_util::FutureExt;
 use larder::{
     Error, ErrorKind, Node,
-    core::{GroupConfig, Loader, internal::OriginWrites},
+    core::{
+        GroupConfig, Loader,
+        internal::{OriginScope, OriginWrites},
+    },
     internal::KeptGroup,
     origin::{ConfigError, behind::Behind, journal::Journal},
 };
@@ -43,10 +46,10 @@ pub(crate) struct HostedOrigin {
 
 impl HostedOrigin {
     /// Creates the origin of the group `name`.
-    pub(crate) fn new(config: &Settings, name: &str) -> Result<Self, Failure> {
+    pub(crate) fn new(config: &Settings, name: &str, scope: &OriginScope) -> Result<Self, Failure> {
         let (group, key) = (&config.groups[name], format!("groups.{name}.origin"));
         let secrets = SecretWatch::new(config, key.clone(), &group.origin);
-        let origin = create_origin(&group.origin).map_err(|error| Failure::failed(format!("{key}: {error}")))?;
+        let origin = create_origin(&group.origin, scope).map_err(|error| Failure::failed(format!("{key}: {error}")))?;
         if group.write != WriteMode::None && origin.store.is_none() {
             return Err(Failure::failed(format!("groups.{name}.write: the origin does not support writes")));
         }
@@ -98,6 +101,7 @@ async fn wait_until_accepted(group: String, sql: Arc<Replaceable<dyn SqlOrigin>>
 /// The origins and background tasks of a daemon's groups.
 pub(crate) struct DaemonGroups {
     node: Node,
+    pub(crate) origin_scope: OriginScope,
     journal: Option<Journal>,
     /// Only the keys that need a restart are read from this.
     started_with: Box<Settings>,
@@ -118,9 +122,16 @@ struct Flushing {
 }
 
 impl DaemonGroups {
-    pub(super) fn new(node: Node, config: &Settings, files: &NodeFiles, behind: Option<Behind>) -> Self {
+    pub(super) fn new(
+        node: Node,
+        config: &Settings,
+        files: &NodeFiles,
+        behind: Option<Behind>,
+        origin_scope: OriginScope,
+    ) -> Self {
         Self {
             node,
+            origin_scope,
             journal: files.journal.clone(),
             query_file: files.queries.clone(),
             rejections: Arc::default(),
@@ -240,7 +251,7 @@ impl DaemonGroups {
         let refreshed = origins.iter_mut().filter_map(|(name, HostedOrigin { origin, secrets, .. })| {
             let group = config.groups.get_mut(name)?;
             secrets.refresh(&mut group.origin, |new| {
-                origin.replace(create_origin(new).map_err(|error| error.to_string())?);
+                origin.replace(create_origin(new, &self.origin_scope).map_err(|error| error.to_string())?);
                 Ok(())
             })
         });

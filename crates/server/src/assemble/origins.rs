@@ -4,7 +4,7 @@ use std::{fs::File, io, sync::Arc};
 
 use futures_util::future::BoxFuture;
 use larder::{
-    core::{Store, changes::ChangeFeed},
+    core::{Store, changes::ChangeFeed, internal::OriginScope},
     origin::{
         ConfigError, DirectoryOrigin, HttpOrigin, ObjectOrigin, PostgresOrigin, RedisChanges, RedisOrigin,
         SqliteOrigin,
@@ -85,7 +85,7 @@ impl SqlOrigin for SqliteOrigin {
 }
 
 /// Creates an origin without contacting a server, or checking its statements.
-pub(super) fn create_origin(origin: &OriginConfig) -> Result<OriginParts, ConfigError> {
+pub(super) fn create_origin(origin: &OriginConfig, scope: &OriginScope) -> Result<OriginParts, ConfigError> {
     Ok(match origin {
         OriginConfig::None => OriginParts::default(),
         OriginConfig::Http(origin) => OriginParts::new(HttpOrigin::new(origin.settings())?, true),
@@ -96,7 +96,7 @@ pub(super) fn create_origin(origin: &OriginConfig) -> Result<OriginParts, Config
         }
         OriginConfig::Postgres(origin) => {
             let postgres = PostgresOrigin::new(origin.settings())?;
-
+            postgres.attach_loader(scope);
             let is_writable = postgres.takes_writes();
             let changes = origin.changes()?.map(|changes| Arc::new(changes) as Arc<dyn FeedSource>);
             OriginParts { changes, ..OriginParts::of_sql(postgres, is_writable) }
@@ -143,7 +143,7 @@ mod tests {
     async fn open_origin(table: &str) -> Result<OriginInterfaces, ConfigError> {
         let text = format!("[groups.users.origin]\n{table}");
         let config = Settings::parse(&text, &[]).unwrap_or_else(|mistakes| panic!("{mistakes}"));
-        let origin = create_origin(&config.groups["users"].origin)?;
+        let origin = create_origin(&config.groups["users"].origin, &OriginScope::default())?;
         if let Some(sql) = origin.sql.clone() {
             sql.check_statements().await?;
         }

@@ -7,7 +7,7 @@ use futures_util::future::BoxFuture;
 use larder::{
     core::{
         Key, LoadError, LoadRequest, Loaded, Loader, Store, Update, UpdateError, Value,
-        internal::{Applied, KeySpelling, KeyTags, QueryFeed},
+        internal::{Applied, KeySpelling, KeyTags, OriginScope, QueryFeed},
     },
     origin::internal::{FeedSource, FeedSubscription},
 };
@@ -81,6 +81,10 @@ impl Loader for Replaceable<dyn Loader> {
         requests: Vec<LoadRequest>,
     ) -> BoxFuture<'_, Result<Vec<Result<Loaded, LoadError>>, LoadError>> {
         Box::pin(async { self.get().load_many(requests).await })
+    }
+
+    fn attach_loader(&self, scope: &OriginScope) {
+        self.get().attach_loader(scope);
     }
 
     fn address(&self) -> Option<&str> {
@@ -172,6 +176,10 @@ impl Store for Replaceable<dyn Store> {
 
     fn flush_and_confirm(&self, updates: Vec<Update>) -> BoxFuture<'_, Vec<Result<Applied, UpdateError>>> {
         Box::pin(async { self.get().flush_and_confirm(updates).await })
+    }
+
+    fn attach_store(&self, scope: &OriginScope) {
+        self.get().attach_store(scope);
     }
 
     fn update_batch_len_max(&self) -> usize {

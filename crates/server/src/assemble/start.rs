@@ -5,7 +5,7 @@ use std::{path::Path, sync::Arc, time::Duration};
 use arc_swap::ArcSwap;
 use larder::{
     Node, NodeBuilder,
-    core::Loader,
+    core::{Loader, internal::OriginScope},
     internal::{ServerSetup, SettingNames, StartCondition},
     origin::{
         behind::Behind,
@@ -47,6 +47,8 @@ pub(super) struct Startup<'a> {
     peer_listener: Option<TcpListener>,
     gossip_socket: Option<UdpSocket>,
     is_first_start: bool,
+    /// The origins are checked before the node exists, so they share this scope instead of the node's.
+    origin_scope: OriginScope,
     pub(super) security: Security,
     pub(super) clients: ClusterClients,
     pub(super) tracing: Option<(SecretWatch, SharedOtlpClient)>,
@@ -93,6 +95,7 @@ impl<'a> Startup<'a> {
             peer_listener: listeners.peers.take(),
             gossip_socket: listeners.gossip.take(),
             is_first_start,
+            origin_scope: OriginScope::default(),
             security,
             clients: ClusterClients::new(config),
             tracing: otlp.map(|client| (tracing_secrets, Arc::new(ArcSwap::from_pointee(client)))),
@@ -110,7 +113,7 @@ impl<'a> Startup<'a> {
         let mut stopping = self.stopping.subscribe();
         let prepare = async {
             let files = NodeFiles::open(self.config, &self.name()).await?;
-            let (origins, conditions) = open_origins(self.config, &files.queries).await?;
+            let (origins, conditions) = open_origins(self.config, &files.queries, &self.origin_scope).await?;
             let builder = self.builder(&files).await?.start_conditions(conditions);
             Ok::<_, Failure>((files, origins, builder))
         };
@@ -221,7 +224,7 @@ impl<'a> Startup<'a> {
         if let Some(file) = &files.lock_expiry {
             node.core().limit_earlier_locks(file.earlier_locks_left());
         }
-        let groups = DaemonGroups::new(node.clone(), self.config, files, behind);
+        let groups = DaemonGroups::new(node.clone(), self.config, files, behind, self.origin_scope.clone());
         match self.start_services(&node, groups, origins, wrap_loader) {
             Ok(services) => {
                 save_queries(services.groups.clone()).await;
@@ -283,12 +286,13 @@ impl NodeFiles {
 async fn open_origins(
     config: &Settings,
     last_run: &QueryFile,
+    scope: &OriginScope,
 ) -> Result<(Vec<HostedOrigin>, Vec<StartCondition>), Failure> {
     let has_peers = config.cluster.discovery != DiscoveryKind::None;
     let mut origins = Vec::new();
     let mut conditions = Vec::new();
     for name in config.groups.keys() {
-        let mut origin = HostedOrigin::new(config, name)?;
+        let mut origin = HostedOrigin::new(config, name, scope)?;
         if let Err(error) = origin.check().await {
             let failure = format!("groups.{name}.origin: {error}");
             match origin.query_id.as_deref().filter(|_| error.is_about_statement()) {

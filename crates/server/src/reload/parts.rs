@@ -81,7 +81,7 @@ impl LiveParts {
         let mut added = Vec::new();
         for (name, group) in &new.groups {
             if !old.groups.contains_key(name) && can_open(group, old, new, host.has_journal()) {
-                let origin = HostedOrigin::new(new, name)?;
+                let origin = HostedOrigin::new(new, name, &host.origin_scope)?;
                 check_origin(&origin, name)?;
                 added.push((name, group, origin));
             }

@@ -8,6 +8,7 @@ mod composer;
 mod query;
 mod schema;
 mod shapes;
+mod sharing;
 mod trial;
 mod writer;
 

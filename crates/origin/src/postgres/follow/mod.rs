@@ -29,7 +29,7 @@ use std::sync::Arc;
 use futures_util::{FutureExt, StreamExt, TryStreamExt, future::BoxFuture};
 use larder_core::{
     LoadError,
-    internal::{QueryFeed, QuerySubscription},
+    internal::{OriginScope, QueryFeed, QuerySubscription},
 };
 
 pub use self::explain::Explanation;
@@ -41,10 +41,9 @@ use self::{
     stream::DatabaseFeed,
 };
 use super::{
-    PostgresConfig,
     pool::{ConnectError, PooledConnection, PostgresPool},
-    servers::{self, PostgresServers},
-    tls::PostgresTls,
+    servers::{self, Endpoint},
+    url::PostgresUrl,
 };
 use crate::ConfigError;
 
@@ -57,19 +56,23 @@ pub(super) struct QueryFollower {
 }
 
 impl QueryFollower {
-    pub(super) fn new(config: &PostgresConfig, pool: &PostgresPool) -> Result<Self, ConfigError> {
-        let target = config.parse_listen_url()?;
-        let tls = PostgresTls::new(&target.security, config.ca_file.as_deref())?;
-        let name = target.hosts.first().and_then(|login| login.get_dbname()).unwrap_or_default();
-        let database = format!("{}/{name}", servers::identify(&target));
-        let feed = DatabaseFeed::of(&target, config.ca_file.as_deref());
-        let of_loads = feed.probes.get(config.parse()?.0);
-        let of_stream = feed.probes.get(target.clone());
-        let servers = PostgresServers::new(target, tls);
-        let analyser = Analyser::new(servers, pool.clone(), config.sql.select.clone(), feed.analysis_turns.clone());
+    /// The changes come from `endpoint`, and the loads go through `pool` to `load_url`.
+    pub(super) fn new(
+        scope: &OriginScope,
+        endpoint: &Endpoint,
+        load_url: &PostgresUrl,
+        pool: &PostgresPool,
+        select: &str,
+    ) -> Self {
+        let name = endpoint.url.hosts.first().and_then(|login| login.get_dbname()).unwrap_or_default();
+        let database = format!("{}/{name}", servers::identify(&endpoint.url));
+        let feed = endpoint.shared::<DatabaseFeed>(scope);
+        let of_loads = feed.probes.get(load_url.clone());
+        let of_stream = feed.probes.get(endpoint.url.clone());
+        let analyser = Analyser::new(endpoint.servers(), pool.clone(), select.into(), feed.analysis_turns.clone());
         let analyser = Arc::new(analyser);
         let moves = Arc::new(MoveWatch { analyser: analyser.clone(), of_loads, of_stream });
-        Ok(Self { analyser, feed, database, moves, loads: LoadGuard::new(pool.clone()) })
+        Self { analyser, feed, database, moves, loads: LoadGuard::new(pool.clone()) }
     }
 
     /// Fails if the query is known to be one that can't be followed.

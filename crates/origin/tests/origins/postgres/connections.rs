@@ -27,7 +27,7 @@ async fn writes_and_loads_leave_a_server_that_has_become_read_only() {
         new.folder().display()
     );
     let config = PostgresConfig::new(url, SELECT).upsert("UPDATE users SET body = $2 WHERE id = $1");
-    let [writer, reader] = [(); 2].map(|()| PostgresOrigin::new(config.clone()).unwrap());
+    let [writer, reader] = [(); 2].map(|()| origin_on_node(config.clone()));
     assert!(writer.check().await.unwrap() && reader.check().await.unwrap());
     old.admin().run("ALTER SYSTEM SET default_transaction_read_only = on");
     old.admin().run("SELECT pg_reload_conf()");
@@ -148,7 +148,7 @@ async fn self_signed_certificate_of_the_manual_is_accepted_if_it_is_trusted_and_
 #[ignore = "needs postgres"]
 async fn origin_with_a_rejected_query_leaves_the_shared_connection_open() {
     let server = PostgresServer::start();
-    let origin = |select| PostgresOrigin::new(PostgresConfig::new(server.url(), select)).unwrap();
+    let origin = |select| origin_on_node(PostgresConfig::new(server.url(), select));
     let sound = origin("SELECT pg_backend_pid() + $1");
     let before = load(&sound, "0").await.unwrap();
     load(&origin("SELECT v FROM missing WHERE k = $1"), "0").await.unwrap_err();

@@ -16,7 +16,9 @@ use std::{sync::Arc, time::Duration};
 
 use futures_util::future::join_all;
 use larder_core::{
-    Found, Key, Loaded, Loader, Store, Update, UpdateError, loader_contract, store_contract,
+    Found, Key, Loaded, Loader, Store, Update, UpdateError,
+    internal::OriginScope,
+    loader_contract, store_contract,
     testing::{
         loader::{LoaderFixture, SECRET, request},
         store::{self, delete, put},
@@ -35,6 +37,17 @@ use crate::{
     behind_contract::behind_contract,
     loads::{key, load, load_many},
 };
+
+/// Creates an origin that shares its pool and its stream with the test's other such origins, as on one node.
+fn origin_on_node(config: PostgresConfig) -> PostgresOrigin {
+    thread_local! {
+        // Each test has a thread of its own.
+        static SCOPE: OriginScope = OriginScope::default();
+    }
+    let origin = PostgresOrigin::new(config).unwrap();
+    SCOPE.with(|scope| origin.attach_loader(scope));
+    origin
+}
 
 fn value(value: &'static str) -> Found {
     Found::Value(value.into())
@@ -73,7 +86,7 @@ impl PostgresFixture {
         admin.run(tables);
         let pooler = use_pooler.then(|| PgBouncer::start(&server, DEFAULT_POOL_SIZE));
         let url = pooler.as_ref().map_or_else(|| server.url(), PgBouncer::url);
-        let origin = PostgresOrigin::new(configure(PostgresConfig::new(url, select))).unwrap();
+        let origin = origin_on_node(configure(PostgresConfig::new(url, select)));
         Self { origin, admin, _pooler: pooler, server }
     }
 
@@ -418,7 +431,7 @@ async fn write_rejected_before_commit_changes_nothing() {
     refused(written.0.origin.update(put(&key("k"), "much too long", 1)).await, "23514");
     let of = PostgresConfig::new(written.0.server.url(), "SELECT value FROM of WHERE key = $1")
         .upsert("INSERT INTO of VALUES ($1, $2)");
-    let of = PostgresOrigin::new(of).unwrap();
+    let of = origin_on_node(of);
     // This constraint is deferred until the commit.
     refused(of.update(put(&key("k"), "missing", 1)).await, "23503");
 

@@ -23,6 +23,7 @@ use larder_testkit::{
 };
 use tokio_postgres::NoTls;
 
+use super::origin_on_node;
 use crate::postgres::{FENCED_DELETE, FENCED_UPSERT, FENCED_UPSERT_MANY, SELECT_WRITTEN, key, load, load_many, value};
 
 /// The number of server connections that the pooler rotates through.
@@ -106,7 +107,7 @@ impl PooledServer {
     }
 
     fn origin(&self, configure: impl FnOnce(PostgresConfig) -> PostgresConfig) -> PostgresOrigin {
-        PostgresOrigin::new(configure(PostgresConfig::new(self.url(), SELECT_WRITTEN))).unwrap()
+        origin_on_node(configure(PostgresConfig::new(self.url(), SELECT_WRITTEN)))
     }
 
     /// Runs `sql` on every server connection in the pool.
@@ -173,7 +174,7 @@ async fn write_after_an_interrupted_prepare_is_committed() {
     let pooler = PooledServer::start("CREATE TABLE numbered (key int PRIMARY KEY, value text)").await;
     let config = PostgresConfig::new(pooler.url(), "SELECT value FROM numbered WHERE key = $1")
         .upsert("INSERT INTO numbered VALUES ($1, $2) ON CONFLICT (key) DO UPDATE SET value = excluded.value");
-    let origin = PostgresOrigin::new(config).unwrap();
+    let origin = origin_on_node(config);
     assert!(origin.check().await.unwrap());
     let admin = pooler.server.admin();
     admin.run("BEGIN; LOCK TABLE numbered IN ACCESS EXCLUSIVE MODE");

@@ -184,3 +184,34 @@ async fn refused_updates_and_hidden_rows_are_problems_until_they_are_cured() {
     admin.run("ALTER TABLE t REPLICA IDENTITY DEFAULT; CREATE POLICY open ON t USING (true)");
     all_gone(&node, "the cure").await;
 }
+
+#[tokio::test]
+#[ignore = "needs postgres"]
+async fn group_that_a_reload_adds_shares_the_stream_and_the_pool() {
+    let server = PostgresServer::start_logical();
+    let admin = server.admin();
+    create_table(&admin);
+    let url = server.url();
+    let followed = |name| group(&url, "", SELECT).replace("groups.g", &format!("groups.{name}"));
+    let backend = |name| {
+        let select = "SELECT pg_backend_pid() + $1";
+        format!("[groups.{name}.origin]\nkind = 'postgres'\nurl = '{url} options=-cjit=off'\nselect = '{select}'\n")
+    };
+    let config = format!("{FREE_PORTS}{}{}", followed("g"), backend("first"));
+    set_up(&admin, &config).await;
+    let node = Daemon::start(&config).await;
+    node.rewrite_config(&format!("{}{}{}", node.config(), followed("added"), backend("second")));
+    assert_eq!(node.post_admin("/v1/reload").await.status, 200);
+
+    for name in ["g", "added"] {
+        let sync = || request(Method::POST, &format!("/v1/groups/{name}/sync"), &[], "");
+        poll_until(PATIENCE, "a sync", async || node.send(sync()).await.status < 300).await;
+    }
+    assert_eq!(admin.run_with("SELECT $1::int FROM pg_replication_slots", vec![Box::new(1)]), 1);
+    let backend_of = async |name| {
+        let response = node.send(request(Method::GET, &format!("/v1/groups/{name}/keys/0"), &[], "")).await;
+        assert_eq!(response.status, 200);
+        response.text().to_owned()
+    };
+    assert_eq!(backend_of("first").await, backend_of("second").await);
+}

@@ -1,4 +1,4 @@
-//! [`DatabaseFeed`]: one stream of a database's changes, which all followed queries of a process share.
+//! [`DatabaseFeed`]: one stream of a database's changes, which all followed queries of a node share.
 //!
 //! A server has only a few replication slots, and decodes its whole WAL for each. The slot is temporary, so a node that
 //! has died retains no WAL. In return, no stream can be resumed.
@@ -12,11 +12,7 @@ mod subscriber;
 mod visibility;
 mod wire;
 
-use std::{
-    path::{Path, PathBuf},
-    sync::Arc,
-    time::Duration,
-};
+use std::{sync::Arc, time::Duration};
 
 use parking_lot::Mutex;
 use tokio::{
@@ -49,8 +45,6 @@ const PING_TIME_MAX: Duration = Duration::from_secs(8);
 const READ_SETTINGS: &str =
     "SET statement_timeout = '2s'; SET lock_timeout = '1s'; SET row_security = off; SET jit = off";
 
-static FEEDS: SharedByKey<(PostgresUrl, Option<PathBuf>), DatabaseFeed> = SharedByKey::new();
-
 #[derive(Default)]
 pub(super) struct DatabaseFeed {
     /// Asks the stream to confirm without delay that it is current.
@@ -70,10 +64,6 @@ struct Subscribers {
 }
 
 impl DatabaseFeed {
-    pub(super) fn of(target: &PostgresUrl, ca_file: Option<&Path>) -> Arc<Self> {
-        FEEDS.get((target.clone(), ca_file.map(Path::to_owned)))
-    }
-
     /// Adds a query to the stream, and starts that if none is running.
     pub(super) fn subscribe(
         self: &Arc<Self>,

@@ -6,7 +6,7 @@ use futures_util::{
     FutureExt, TryFutureExt,
     future::{join_all, try_join},
 };
-use larder_core::internal::CONFIRMATION_INTERVAL;
+use larder_core::{LogLimit, internal::CONFIRMATION_INTERVAL};
 use tokio::time::{Instant, sleep_until, timeout};
 use tokio_postgres::types::Type;
 
@@ -63,6 +63,7 @@ pub(super) struct StreamReader<'feed> {
     /// The content of the barrier that has not come back yet.
     barrier: Option<String>,
     has_looked_up: bool,
+    lookup_warnings: LogLimit,
     /// The positions in the WAL up to which the stream has been read, and up to which the server has been told so.
     received: u64,
     confirmed: u64,
@@ -109,6 +110,7 @@ impl<'feed> StreamReader<'feed> {
             unseen: Vec::new(),
             barrier: None,
             has_looked_up: false,
+            lookup_warnings: LogLimit::default(),
             received: 0,
             confirmed: 0,
         })
@@ -313,7 +315,7 @@ impl<'feed> StreamReader<'feed> {
         wait_until_visible(client, &mut self.unseen).await?;
         let subscribers = &mut self.subscribers.active;
         self.has_looked_up |= subscribers.iter().any(|subscriber| subscriber.affected.has_lookups());
-        join_all(subscribers.iter_mut().map(|subscriber| subscriber.report(client))).await;
+        join_all(subscribers.iter_mut().map(|subscriber| subscriber.report(client, &self.lookup_warnings))).await;
         Ok(())
     }
 }

@@ -1,9 +1,6 @@
 //! [`Subscriber`]: one query's share of a database's stream.
 
-use std::{
-    sync::{Arc, LazyLock},
-    time::Duration,
-};
+use std::{sync::Arc, time::Duration};
 
 use larder_core::{LogLimit, changes::Changed, internal::FeedEvent};
 use tokio::{sync::mpsc, time::Instant};
@@ -88,11 +85,10 @@ impl Subscriber {
     }
 
     /// Reports the changes so far, which must be visible.
-    pub(super) async fn report(&mut self, client: &Client) {
-        static WARNINGS: LazyLock<LogLimit> = LazyLock::new(LogLimit::default);
+    pub(super) async fn report(&mut self, client: &Client, warnings: &LogLimit) {
         let mut affected = std::mem::take(&mut self.affected);
         if let Err(error) = affected.look_up(&self.query.rules, client).await
-            && let Some(skipped) = WARNINGS.admit(())
+            && let Some(skipped) = warnings.admit(())
         {
             let error = root_cause(&error);
             tracing::warn!(

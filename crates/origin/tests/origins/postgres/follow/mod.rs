@@ -23,7 +23,7 @@ use larder_testkit::{
 use tokio::time::{Instant, timeout};
 use tokio_postgres::{Client, NoTls};
 
-use super::pooled::PgBouncer;
+use super::{origin_on_node, pooled::PgBouncer};
 use crate::loads::load;
 
 const TIMEOUT: Duration = Duration::from_secs(30);
@@ -37,7 +37,7 @@ const LIST: &str = "SELECT name, cents FROM products JOIN prices ON product = id
     ORDER BY cents LIMIT 20 OFFSET 20 * $3";
 
 fn origin(url: &str, select: &str) -> PostgresOrigin {
-    PostgresOrigin::new(config(url, select)).unwrap()
+    origin_on_node(config(url, select))
 }
 
 fn config(url: &str, select: &str) -> PostgresConfig {

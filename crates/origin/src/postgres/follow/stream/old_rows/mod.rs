@@ -12,7 +12,6 @@ mod snapshot;
 
 use std::{
     collections::{BTreeSet, HashMap, HashSet},
-    sync::LazyLock,
     time::Duration,
 };
 
@@ -58,6 +57,7 @@ pub(super) struct OldRows<'feed> {
     successor: Option<HeldSnapshot>,
     spare: Option<SnapshotSession>,
     renew_at: Instant,
+    warnings: LogLimit,
 }
 
 /// Rows by their tables and keys.
@@ -75,6 +75,7 @@ impl<'feed> OldRows<'feed> {
             successor: None,
             spare: None,
             renew_at,
+            warnings: LogLimit::default(),
         }
     }
 
@@ -109,7 +110,7 @@ impl<'feed> OldRows<'feed> {
                 self.renew_at = Instant::now() + SUCCESSOR_WAIT;
             }
             Err(error) => {
-                warn_of(&error);
+                self.warn_of(&error);
                 self.release_all();
                 self.renew_at = Instant::now() + RETRY_PAUSE;
             }
@@ -133,7 +134,7 @@ impl<'feed> OldRows<'feed> {
         self.count_recent_size();
         self.renew_at = Instant::now() + RENEWAL_PAUSE;
         if let Some(former) = self.held.replace(successor) {
-            self.spare = in_time(former.release()).await.inspect_err(warn_of).ok();
+            self.spare = in_time(former.release()).await.inspect_err(|error| self.warn_of(error)).ok();
         }
     }
 
@@ -143,7 +144,7 @@ impl<'feed> OldRows<'feed> {
         if let Some(expires_at) = self.held.as_ref().map(|held| held.taken_at + SNAPSHOT_AGE_MAX) {
             let is_expired = Instant::now() >= expires_at;
             if is_expired || timeout_at(expires_at, self.read_all(changes, needs, &mut found)).await.is_err() {
-                warn_of(&FollowError::Lagging(SNAPSHOT_AGE_MAX));
+                self.warn_of(&FollowError::Lagging(SNAPSHOT_AGE_MAX));
                 self.release_all();
             }
         }
@@ -158,7 +159,8 @@ impl<'feed> OldRows<'feed> {
     async fn read_all(&self, changes: &[RowChange], needs: &Needs, found: &mut FoundRows) {
         for table in BTreeSet::from_iter(changes.iter().map(|change| change.table)) {
             let Some(source) = source_of(needs, table) else { continue };
-            let rows = self.read(table, source, changes).await.inspect_err(warn_of).unwrap_or_default();
+            let rows =
+                self.read(table, source, changes).await.inspect_err(|error| self.warn_of(error)).unwrap_or_default();
             found.extend(rows.into_iter().filter_map(|row| Some(((table, row.key(&source.key)?), row))));
         }
     }
@@ -229,6 +231,16 @@ impl<'feed> OldRows<'feed> {
         self.recent_size = self.recent.values().map(RecentRows::size).sum();
     }
 
+    fn warn_of(&self, error: &FollowError) {
+        if let Some(skipped) = self.warnings.admit(()) {
+            tracing::warn!(
+                %error,
+                skipped,
+                "old rows can't be read at the moment, so updates and deletes invalidate more"
+            );
+        }
+    }
+
     /// Closes the connections, which ends their snapshots.
     fn release_all(&mut self) {
         self.held = None;
@@ -243,11 +255,4 @@ fn source_of(needs: &Needs, table: u32) -> Option<&OldRowSource> {
 
 async fn in_time<T>(work: impl Future<Output = Result<T, FollowError>>) -> Result<T, FollowError> {
     timeout(SNAPSHOT_AGE_MAX, work).await.map_err(|_| FollowError::SnapshotTimeout(SNAPSHOT_AGE_MAX))?
-}
-
-fn warn_of(error: &FollowError) {
-    static WARNINGS: LazyLock<LogLimit> = LazyLock::new(LogLimit::default);
-    if let Some(skipped) = WARNINGS.admit(()) {
-        tracing::warn!(%error, skipped, "old rows can't be read at the moment, so updates and deletes invalidate more");
-    }
 }
