@@ -15,7 +15,7 @@ use std::{
 };
 
 use futures_util::future::join_all;
-use larder_core::{Found, Loader, Store, Value, peer::Condition, testing::loader::SECRET};
+use larder_core::{Found, Loader, Store, Value, internal::OriginScope, peer::Condition, testing::loader::SECRET};
 use larder_net::CONNECTION_AGE_MAX;
 use larder_origin::{
     DirectoryOrigin, HttpConfig, HttpOrigin, ObjectConfig, ObjectOrigin, PostgresConfig, PostgresOrigin, RedisConfig,
@@ -91,6 +91,8 @@ impl<O: Loader + Store> Deployment<O> {
 
     async fn groups_take_a_bounded_number_of_connections(self) {
         let origins = [(); GROUPS].map(|()| (self.open)());
+        let node = OriginScope::default();
+        origins.iter().for_each(|origin| origin.attach_loader(&node));
         Self::assert_all_load(&origins, VALUES[0]).await;
         if let Name::Address { proxy, connections_max, .. } = &self.name {
             let open = proxy.open_connections().await;
