@@ -25,7 +25,7 @@ pub(crate) fn cargo<A: AsRef<OsStr>>(arguments: impl IntoIterator<Item = A>) -> 
     without_package_env(command)
 }
 
-/// Removes the variables that `cargo run` sets for xtask's package. Build scripts that watch them, such as aws-lc-sys's,
+/// Removes the variables that `cargo run` sets for xtask's package. Build scripts that watch them, such as AWS-LC's,
 /// would otherwise rerun and trigger large rebuilds.
 pub(crate) fn without_package_env(mut command: Command) -> Command {
     let about_package = |name: &OsString| {

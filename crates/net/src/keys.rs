@@ -21,7 +21,7 @@ const PUBLIC_KEY: u8 = 0xa1;
 /// The bytes of a private key on P-256 and on P-384.
 const SCALAR_LENS: [usize; 2] = [32, 48];
 
-/// Returns the algorithms for TLS. They don't depend on the process's default provider, which is the program's to choose.
+/// Returns the algorithms for TLS. They don't depend on the process's default provider, which the program chooses.
 #[must_use]
 pub fn crypto_provider() -> CryptoProvider {
     let mut provider = rustls::crypto::aws_lc_rs::default_provider();

@@ -1,11 +1,12 @@
 //! The state of SQLite's files that belongs to the process and not to a node. It is Larder's only global state.
 //!
-//! POSIX locks belong to a process, and SQLite keeps its own table of open files for the whole process. Two nodes in one
-//! process are therefore one user of a file, whether Larder treats them so or not:
+//! POSIX locks belong to a process, and SQLite keeps its own table of open files for the whole process. Two nodes in
+//! one process are therefore one user of a file, whether Larder treats them so or not:
 //!
-//! - Outside WAL mode, their readers hold one lock together. If each node took its own turns, their queries could overlap
-//!   forever, and no other process could commit.
-//! - One node's connection to a replaced file keeps the old WAL in force, and the other node could apply it to the new file.
+//! - Outside WAL mode, their readers hold one lock together. If each node took its own turns, their queries could
+//!   overlap forever, and no other process could commit.
+//! - One node's connection to a replaced file keeps the old WAL in force, and the other node could apply that to the
+//!   new file.
 
 use std::{path::Path, sync::Arc};
 

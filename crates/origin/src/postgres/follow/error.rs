@@ -10,7 +10,7 @@ use crate::{ConfigError, postgres::pool::ConnectError, root_cause};
 
 const SET_UP: &str = "have the owner of the tables run the statements of `larder explain --sql`";
 
-/// A refusal needs another configuration. Every other error may pass, or an administrator can fix it while the nodes run.
+/// A refusal needs another configuration. Every other error may pass, or can be fixed while the nodes run.
 #[derive(Clone, Debug, thiserror::Error)]
 pub(super) enum FollowError {
     #[error(transparent)]
