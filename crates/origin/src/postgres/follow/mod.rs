@@ -8,12 +8,14 @@
 //! | `server.rs` | opens direct connections, and checks that the server allows all this |
 //! | `probe.rs` | notices that a URL has come to lead to another server |
 //! | `loads.rs` | keeps loads on the server, and on the schema, that are followed |
+//! | `error.rs` | says why a query is not followed |
 //! | `explain.rs` | describes the rules |
 //! | `setup.rs` | writes the statements that publish the tables |
 //!
 //! `docs/internals/following.md` explains why no change is missed.
 
 mod analysis;
+mod error;
 mod explain;
 mod loads;
 mod probe;
@@ -26,62 +28,24 @@ use std::sync::Arc;
 
 use futures_util::{FutureExt, StreamExt, TryStreamExt, future::BoxFuture};
 use larder_core::{
-    Excerpt, LoadError,
-    internal::{QueryFeed, QuerySubscription},
+    LoadError,
+    internal::{OriginScope, QueryFeed, QuerySubscription},
 };
-use tokio_postgres::error::SqlState;
 
 pub use self::explain::Explanation;
 use self::{
     analysis::{ANALYSIS_TIME_MAX, Analyser},
+    error::FollowError,
     loads::LoadGuard,
     probe::MoveWatch,
     stream::DatabaseFeed,
 };
 use super::{
-    PostgresConfig,
     pool::{ConnectError, PooledConnection, PostgresPool},
-    servers::{self, PostgresServers},
-    tls::PostgresTls,
+    servers::{self, Endpoint},
+    url::PostgresUrl,
 };
-use crate::{ConfigError, root_cause};
-
-/// Why a query is not followed. Operators see these messages.
-#[derive(Clone, Debug, thiserror::Error)]
-enum FollowError {
-    /// The configuration has to change.
-    #[error(transparent)]
-    Refused(#[from] ConfigError),
-    /// This may pass, or an administrator can cure it while the nodes run.
-    #[error("{0}")]
-    Unavailable(String),
-    #[error("the database has moved to another server, or has new settings")]
-    Moved,
-}
-
-impl FollowError {
-    /// `cause` completes "it …", and `remedy` is an instruction.
-    fn refusal(cause: impl std::fmt::Display, remedy: &str) -> Self {
-        ConfigError::new("select", format!("can't be followed, because it {}: {remedy}", Excerpt(cause))).into()
-    }
-}
-
-impl From<tokio_postgres::Error> for FollowError {
-    fn from(error: tokio_postgres::Error) -> Self {
-        let cause = Excerpt(root_cause(&error));
-        Self::Unavailable(if error.code() == Some(&SqlState::INSUFFICIENT_PRIVILEGE) {
-            format!("Larder's role lacks a privilege ({cause}): run GRANT SELECT ON … TO … for each table of the query")
-        } else {
-            format!("a query of the feed has failed: {cause}")
-        })
-    }
-}
-
-impl From<ConnectError> for FollowError {
-    fn from(error: ConnectError) -> Self {
-        Self::Unavailable(error.describe())
-    }
-}
+use crate::ConfigError;
 
 pub(super) struct QueryFollower {
     analyser: Arc<Analyser>,
@@ -92,19 +56,23 @@ pub(super) struct QueryFollower {
 }
 
 impl QueryFollower {
-    pub(super) fn new(config: &PostgresConfig, pool: &PostgresPool) -> Result<Self, ConfigError> {
-        let target = config.parse_listen_url()?;
-        let tls = PostgresTls::new(&target.security, config.ca_file.as_deref())?;
-        let name = target.hosts.first().and_then(|login| login.get_dbname()).unwrap_or_default();
-        let database = format!("{}/{name}", servers::identify(&target));
-        let feed = DatabaseFeed::of(&target, config.ca_file.as_deref());
-        let of_loads = feed.probes.get(config.parse()?.0);
-        let of_stream = feed.probes.get(target.clone());
-        let servers = PostgresServers::new(target, tls);
-        let analyser = Analyser::new(servers, pool.clone(), config.sql.select.clone(), feed.analysis_turns.clone());
+    /// The changes come from `endpoint`, and the loads go through `pool` to `load_url`.
+    pub(super) fn new(
+        scope: &OriginScope,
+        endpoint: &Endpoint,
+        load_url: &PostgresUrl,
+        pool: &PostgresPool,
+        select: &str,
+    ) -> Self {
+        let name = endpoint.url.hosts.first().and_then(|login| login.get_dbname()).unwrap_or_default();
+        let database = format!("{}/{name}", servers::identify(&endpoint.url));
+        let feed = endpoint.shared::<DatabaseFeed>(scope);
+        let of_loads = feed.probes.get(load_url.clone());
+        let of_stream = feed.probes.get(endpoint.url.clone());
+        let analyser = Analyser::new(endpoint.servers(), pool.clone(), select.into(), feed.analysis_turns.clone());
         let analyser = Arc::new(analyser);
         let moves = Arc::new(MoveWatch { analyser: analyser.clone(), of_loads, of_stream });
-        Ok(Self { analyser, feed, database, moves, loads: LoadGuard::new(pool.clone()) })
+        Self { analyser, feed, database, moves, loads: LoadGuard::new(pool.clone()) }
     }
 
     /// Fails if the query is known to be one that can't be followed.
@@ -112,7 +80,7 @@ impl QueryFollower {
         match self.analyser.analyse(ANALYSIS_TIME_MAX).await.and_then(|analysis| analysis.query) {
             Err(FollowError::Refused(error)) => Err(error),
             // The listeners report the rest, and keep trying.
-            Ok(_) | Err(FollowError::Unavailable(_) | FollowError::Moved) => Ok(()),
+            Ok(_) | Err(_) => Ok(()),
         }
     }
 
@@ -148,7 +116,7 @@ impl QueryFeed for QueryFollower {
             self.moves.check(server).await?;
             let mut events = self.feed.subscribe(self.analyser.clone(), analysis)?;
             // The first event shows that the stream serves this query. It covers only commits that are visible already.
-            events.recv().await.ok_or("the feed has ended")??;
+            events.recv().await.ok_or(FollowError::FeedEnded)??;
             let events = futures_util::stream::poll_fn(move |context| events.poll_recv(context));
             let change = self.moves.clone().wait_for_move(server, session).map(Err);
             let events = futures_util::stream::select(events, change.into_stream()).err_into().boxed();
