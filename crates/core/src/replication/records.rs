@@ -68,6 +68,12 @@ pub trait Records: Send + Sync + 'static {
         self.append(records)
     }
 
+    /// Like [`append_of_any_age`](Self::append_of_any_age), but may exceed a limit on the journal's size. The replicas
+    /// that fill a journal are flushed only after their recovery, so waiting for room could take forever.
+    fn append_recovered(&self, records: Vec<Record>) -> BoxFuture<'_, Result<Vec<Appended>, Error>> {
+        self.append_of_any_age(records)
+    }
+
     /// Returns the group's *horizon*: the version up to which this node or [a peer](Self::raise_horizon) may have
     /// forgotten which writes reached the origin.
     ///

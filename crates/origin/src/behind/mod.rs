@@ -197,6 +197,10 @@ impl Records for Behind {
         Box::pin(self.0.journal.append_of_any_age(records).err_into())
     }
 
+    fn append_recovered(&self, records: Vec<Record>) -> BoxFuture<'_, Result<Vec<Appended>, Error>> {
+        Box::pin(self.0.journal.append_recovered(records).err_into())
+    }
+
     fn horizon(&self, group: &str) -> Version {
         self.0.journal.horizon_of(group)
     }

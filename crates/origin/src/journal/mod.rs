@@ -76,8 +76,8 @@ pub const FILE_NAME: &str = "journal.larder";
 #[derive(Clone, Debug)]
 pub struct JournalConfig {
     /// The maximum bytes of records and dead letters, including [`RECORD_OVERHEAD`] for each. Writes beyond it are
-    /// rejected. The file can grow to about twice this size, and each record to be flushed uses about 300 bytes of
-    /// memory.
+    /// rejected, but the records that the node takes over from a peer are not. The file can grow to about twice its
+    /// contents, and each record to be flushed uses about 300 bytes of memory.
     pub bytes_max: u64,
     /// The maximum number of flush marks. Each key flushed within [`mark_age_max`](Self::mark_age_max) has one mark of
     /// about 100 bytes.
@@ -305,6 +305,12 @@ impl Journal {
         self.encode_and_append(records, HorizonPolicy::Ignore).await
     }
 
+    /// Like [`append_of_any_age`](Self::append_of_any_age), but ignores [`JournalConfig::bytes_max`]. The peers' own
+    /// limits bound what they can send.
+    pub(crate) async fn append_recovered(&self, records: Vec<Record>) -> Result<Vec<Appended>, JournalError> {
+        self.encode_and_append(records, HorizonPolicy::Recover).await
+    }
+
     async fn encode_and_append(
         &self,
         mut records: Vec<Record>,
@@ -520,7 +526,8 @@ impl Journal {
         if cost > 0 && full_until.is_some_and(|until| self.shared.clock.now() < until) {
             return Err(JournalError::NoRoom { file: Arc::clone(&self.shared.name) });
         }
-        if cost > 0 && index.bytes.saturating_add(index.reserved).saturating_add(cost) > self.bytes_max {
+        let is_limited = cost > 0 && !matches!(op, JournalOp::Append(_, HorizonPolicy::Recover));
+        if is_limited && index.bytes.saturating_add(index.reserved).saturating_add(cost) > self.bytes_max {
             return Err(JournalError::Full { bytes_max: self.bytes_max });
         }
         // A huge record needs only half of the queue to be free, or a stream of small ones would starve it.

@@ -144,6 +144,8 @@ pub(super) enum HorizonPolicy {
     Enforce,
     /// Store old records too. The caller knows that they are unflushed, or will check later.
     Ignore,
+    /// Like `Ignore`, for the records of a recovery, which may also exceed the journal's size limit.
+    Recover,
 }
 
 /// The result of an operation, or the merged results of its parts.

@@ -268,6 +268,26 @@ async fn rejoining_node_with_a_full_journal_accepts_new_records() {
     }
 }
 
+/// The stand-in's journal is full of replicas, so the last one has gone to the third node.
+#[tokio::test]
+async fn new_owner_with_a_full_journal_recovers_the_records_of_a_third_node() {
+    let disks = [1, 2, 3].map(FakeDisk::new);
+    let origin = FakeStore::new(100);
+    let journals = open_journals(&disks, small_journal).await;
+    let cluster = writing_behind(&journals, &origin).start().await;
+    let moves_to_0 = |name: &String| cluster.owner(name) == 1 && cluster.stand_in(name) == 0;
+    let keys: Vec<String> = (0..).map(|number| format!("k{number}")).filter(moves_to_0).take(120).collect();
+    keys.iter().for_each(|name| origin.set_fault(&key(name), Some(PutFault::Full)));
+    let written = fill(&cluster.groups[1], &keys).await;
+    assert_ne!(cluster.groups[2].record_stats().unwrap().copies, 0);
+    cluster.crash(1);
+    let journal = journals.lock()[1].clone();
+    kill(&disks[1], &journal).await;
+    cluster.unlist(1);
+    keys.iter().for_each(|name| origin.set_fault(&key(name), None));
+    wait_until(TIMEOUT, || keys[..written].iter().all(|name| origin.value(&key(name)).is_some())).await;
+}
+
 /// A node regains a slot and queues the record of a write that is still in flight. The writer then discards that
 /// record.
 #[tokio::test]

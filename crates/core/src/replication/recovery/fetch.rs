@@ -166,6 +166,6 @@ impl Recoverer {
                 *holder = Holder::CopyFor(from.clone());
             }
         }
-        self.tracker.records.append_of_any_age(fetched).await.map(drop)
+        self.tracker.records.append_recovered(fetched).await.map(drop)
     }
 }
