@@ -5,9 +5,6 @@ use crate::*;
 /// Several leases, which is long enough for the cluster to settle.
 const SETTLE_TIME: Duration = Duration::from_secs(5);
 
-/// A takeover waits until the previous owner has lost its quorum.
-const TAKEOVER_TIME: Duration = Duration::from_secs(3);
-
 /// Asserts that a scenario passes with `rule` and fails without it. It begins after a flushed write of the key `k`.
 fn assert_rule_is_needed(rule: &str, nodes: fn() -> ClusterBuilder, scenario: impl AsyncFn(Cluster) -> bool) {
     let passes = |nodes: ClusterBuilder| {
@@ -34,11 +31,10 @@ async fn put(cluster: &Cluster, value: &str) {
     cluster.put(cluster.owner("k"), "k", value).await.unwrap();
 }
 
-/// Crashes a node for good, with its disk, and waits until the others have taken over.
-async fn lose(cluster: &Cluster, index: usize) {
+/// Crashes a node for good, with its disk.
+fn lose(cluster: &Cluster, index: usize) {
     cluster.crash(index);
     cluster.unlist(index);
-    sleep(TAKEOVER_TIME).await;
 }
 
 #[test]
@@ -46,7 +42,7 @@ fn without_b1_a_write_is_lost_with_its_owner() {
     assert_rule_is_needed("B1", three_nodes, async |cluster| {
         let [owner, _, third] = cluster.roles("k");
         put(&cluster, "new").await;
-        lose(&cluster, owner).await;
+        lose(&cluster, owner);
         cluster.read(third, "k").await == some("new")
     });
 }
@@ -69,7 +65,7 @@ fn without_b4_a_new_owner_serves_a_stale_value() {
         cluster.block(stand_in);
         put(&cluster, "new").await;
         cluster.reconnect(stand_in);
-        lose(&cluster, owner).await;
+        lose(&cluster, owner);
         cluster.read(stand_in, "k").await == some("new")
     });
 }
@@ -81,7 +77,7 @@ fn without_b5_a_flushed_record_reappears() {
         put(&cluster, "new").await;
         cluster.flush(&[owner]).await;
         cluster.table.set("k", "changed there");
-        lose(&cluster, owner).await;
+        lose(&cluster, owner);
         cluster.read(third, "k").await == some("changed there")
     });
 }
@@ -93,7 +89,7 @@ fn without_b6_a_lone_restart_undoes_newer_writes() {
     assert_rule_is_needed("B6", nodes, async |mut cluster| {
         let [owner, stand_in, third] = cluster.roles("k");
         put(&cluster, "old").await;
-        lose(&cluster, owner).await;
+        lose(&cluster, owner);
         cluster.put(stand_in, "k", "new").await.unwrap();
         cluster.flush(&[stand_in]).await;
         assert_eq!(cluster.table.row("k"), some("new"));

@@ -17,7 +17,7 @@
 //! | `GracePeriod` | lost in a view change, but not claimed yet | served | rejected |
 //! | `Inactive` | another node serves the slot | rerouted | rejected |
 //!
-//! Strong groups serve gets only in `Active`. A miss in a group without an origin also waits in `ReadOnly`.
+//! Strong groups serve gets only in `Active`. A miss also waits in `ReadOnly` if its group has no origin, or writes behind.
 //!
 //! | Request | File | Admission | Final check |
 //! |---|---|---|---|

@@ -2,7 +2,7 @@
 
 use std::{future::Future, time::Duration};
 
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 
 use super::GroupAdmission;
 use crate::{
@@ -24,6 +24,9 @@ use crate::{
 /// The minimum time that a load stays open to new callers while its slot is being claimed, so that a burst shares one
 /// load.
 const JOIN_WINDOW_MIN: Duration = Duration::from_millis(50);
+
+/// How long a write-behind load waits for a quorum's takeover, beyond `hot_lease`. That takes two seconds more (Q2).
+const TAKEOVER_WAIT_MAX: Duration = Duration::from_secs(3);
 
 /// A load from the origin that has not completed yet. Other modules can only borrow its `Leader`, so they cannot
 /// complete the load without this module's checks.
@@ -169,6 +172,12 @@ impl GroupAdmission {
             // Wait for the claim instead of reporting "not found": the previous owner may have the value.
             if !self.cache.has_origin() && self.gate.phase(slot, key) == SlotPhase::ReadOnly {
                 self.gate.wait_until_active(slot, key).await;
+            }
+            // Records are recovered only after the takeover, and a quorum's takeover outlasts the wait for them (B4).
+            if self.cache.writes_behind() && self.cluster.needs_quorum() {
+                // If the takeover is stuck, the wait for the records reports that.
+                let wait_max = TAKEOVER_WAIT_MAX + self.cache.config().hot_lease;
+                let _in_time = timeout(wait_max, self.gate.wait_until_active(slot, key)).await;
             }
             self.cluster.check_quorum().map_err(|error| self.cache.fail_flight(error))?;
             if self.cache.writes_behind() {
