@@ -2,7 +2,6 @@
 
 use base64::{Engine, engine::general_purpose::STANDARD};
 use rustls::{
-    NamedGroup,
     crypto::CryptoProvider,
     pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject},
     server::ParsedCertificate,
@@ -24,11 +23,7 @@ const SCALAR_LENS: [usize; 2] = [32, 48];
 /// Returns the algorithms for TLS. They don't depend on the process's default provider, which the program chooses.
 #[must_use]
 pub fn crypto_provider() -> CryptoProvider {
-    let mut provider = rustls::crypto::aws_lc_rs::default_provider();
-    // A client sends a share for its first group, and many servers lack the post-quantum one, which would cost them a
-    // round trip. Our servers still use it with every client that prefers it.
-    provider.kx_groups.sort_by_key(|group| group.name() == NamedGroup::X25519MLKEM768);
-    provider
+    rustls::crypto::aws_lc_rs::default_provider()
 }
 
 /// Makes ours the process's default provider, unless it has one. Call this just before the redis crate connects with

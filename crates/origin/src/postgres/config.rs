@@ -198,7 +198,7 @@ impl PostgresConfig {
     ///
     /// The origins of a node that have the same `url` and `ca_file` share one pool, whose size is the largest of their
     /// limits. Up to half of it is held back for those that use no connection at the moment. An origin belongs to the
-    /// first node that uses it in a group, and has a pool of its own until then.
+    /// first node that uses it in a group, directly or in the task of your loader or store. Until then it has its own pool.
     #[must_use]
     pub const fn connections_max(mut self, connections: usize) -> Self {
         self.connections_max = connections;

@@ -134,19 +134,3 @@ async fn program_can_install_its_own_provider_until_the_first_tls_connection_to_
     load(&http, "k").await.unwrap();
     assert_eq!(CryptoProvider::get_default().unwrap().cipher_suites.len(), 1);
 }
-
-/// rustls panics if it has to choose the default while a program has enabled a second provider.
-#[tokio::test]
-async fn redis_origin_does_not_leave_the_choice_of_a_provider_to_rustls() {
-    if passed_in_own_process() {
-        return;
-    }
-    let (server, _) = tls_server().await;
-    let other = SelfSigned::new(&["h"]);
-    let redis = RedisOrigin::new(RedisConfig::new(format!("rediss://{}", server.addr())).ca_file(&other.cert_file));
-    loads::load(&redis.unwrap(), "k").await.unwrap_err();
-    let groups = |provider: &CryptoProvider| Vec::from_iter(provider.kx_groups.iter().map(|group| group.name()));
-    let ours = groups(&larder_net::keys::crypto_provider());
-    assert_ne!(ours, groups(&rustls::crypto::aws_lc_rs::default_provider()), "this tells the two apart");
-    assert_eq!(groups(CryptoProvider::get_default().unwrap()), ours);
-}
