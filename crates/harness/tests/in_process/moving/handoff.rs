@@ -389,8 +389,9 @@ async fn large_values_survive_unrelated_invalidations_during_handoff() {
             group.invalidate_tags(&["other"], TIMEOUT).await.unwrap();
         }
     });
-    sleep(Duration::from_secs(60)).await;
+    sleep(TIMEOUT).await;
     invalidator.abort();
+    sleep(PAST_HANDOFF_WINDOW).await;
     for key in numbered_keys(KEYS) {
         assert_eq!(cluster.get(0, &key).await.unwrap().value, Some(value(&key)), "{key}");
     }
