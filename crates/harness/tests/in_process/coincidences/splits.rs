@@ -10,14 +10,6 @@ use tokio::time::sleep_until;
 use super::*;
 use crate::recovery::serving_only;
 
-/// Starts three nodes with the unflushed write `k = old`. Also returns its owner, its stand-in and the third node.
-async fn three_nodes(min_members: usize) -> (Cluster, [usize; 3]) {
-    let (cluster, roles) = start(Cluster::of(3).min_members(min_members)).await;
-    sleep(TIMEOUT).await;
-    cluster.put(0, "k", "old").await.unwrap();
-    (cluster, roles)
-}
-
 /// Cuts the owner off, and lets its successor acknowledge `k = new`.
 async fn replace_owner(cluster: &Cluster, owner: usize, successor: usize) {
     cluster.cut_off(owner);
@@ -29,7 +21,7 @@ async fn replace_owner(cluster: &Cluster, owner: usize, successor: usize) {
 #[tokio::test(start_paused = true)]
 async fn write_goes_unnoticed_if_its_side_stops_before_the_merge() {
     for (min_members, expected) in [(1, Ok(())), (2, Err(ErrorKind::NoAuthority))] {
-        let (cluster, [owner, taker, third]) = three_nodes(min_members).await;
+        let (cluster, [owner, taker, third]) = with_pending_write(Cluster::of(3).min_members(min_members)).await;
         cluster.flush(&[owner]).await;
         cluster.form_side(&[taker]);
         cluster.form_side(&[owner, third]);
@@ -46,7 +38,7 @@ async fn write_goes_unnoticed_if_its_side_stops_before_the_merge() {
 #[tokio::test(start_paused = true)]
 async fn lock_of_a_cut_off_node_is_forgotten_after_a_delayed_claim() {
     for (min_members, is_granted_twice) in [(1, true), (2, false)] {
-        let (cluster, _) = three_nodes(min_members).await;
+        let (cluster, [_, _, _]) = with_pending_write(Cluster::of(3).min_members(min_members)).await;
         let node = &cluster.nodes[0];
         let mut names = (0..).map(|number| LockName::new(format!("lock {number}")).unwrap());
         let mut own_name = || names.find(|name| node.lock_owner(name).as_ref() == Some(node.name())).unwrap();
@@ -54,10 +46,8 @@ async fn lock_of_a_cut_off_node_is_forgotten_after_a_delayed_claim() {
         let other_name = own_name();
         let is_granted = async |name: &LockName, token| {
             let request = LockRequest::new(name.clone(), LOCK_TTL_MAX, Duration::ZERO).unwrap();
-            matches!(
-                ClusterLocks::new(node.clone(), move || Ok(token)).acquire(request).await,
-                Ok(Acquired::Granted(_))
-            )
+            let locks = ClusterLocks::new(node.clone(), move || Ok(token));
+            matches!(locks.acquire(request).await, Ok(Acquired::Granted(_)))
         };
         // A node that is cut off can't announce a longer ttl (X1).
         assert!(is_granted(&other_name, 0).await);
@@ -81,7 +71,8 @@ async fn lock_of_a_cut_off_node_is_forgotten_after_a_delayed_claim() {
 #[tokio::test(start_paused = true)]
 async fn replaced_owner_flushes_if_its_successor_does_not_reply() {
     for (min_members, reaches_third, row) in [(1, false, "old"), (2, false, "new"), (2, true, "new")] {
-        let (cluster, roles @ [owner, successor, third]) = three_nodes(min_members).await;
+        let (cluster, roles @ [owner, successor, third]) =
+            with_pending_write(Cluster::of(3).min_members(min_members)).await;
         replace_owner(&cluster, owner, successor).await;
         cluster.flush(&[successor]).await;
         cluster.set_views(&[owner], &[successor, third]);
@@ -101,7 +92,8 @@ async fn replaced_owner_flushes_if_its_successor_does_not_reply() {
 #[tokio::test(start_paused = true)]
 async fn joiner_trusts_the_records_of_a_replaced_owner() {
     for (min_members, expected) in [(1, some("old")), (2, None)] {
-        let (mut cluster, [owner, successor, third]) = three_nodes(min_members).await;
+        let (mut cluster, [owner, successor, third]) =
+            with_pending_write(Cluster::of(3).min_members(min_members)).await;
         replace_owner(&cluster, owner, successor).await;
         cluster.power_off(successor);
         // A new node takes the successor's place, and reaches only the replaced owner.

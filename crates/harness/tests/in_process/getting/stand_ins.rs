@@ -24,6 +24,11 @@ async fn drop_replicas(cluster: &Cluster, index: usize, sender: usize, key: &str
     send(cluster, sender, index, RecordsOp::Forget { slots: std::iter::once(slot(key)).collect() }).await;
 }
 
+async fn power_off_after_poll(cluster: &Cluster, owner: usize) {
+    sleep(POLL_WAIT).await;
+    cluster.power_off(owner);
+}
+
 /// Starts three nodes and waits until the stand-ins are in sync. The origin holds "old" for `k`, whose
 /// [roles](Cluster::roles) are also returned.
 async fn synced_cluster() -> (Cluster, [usize; 3]) {
@@ -39,8 +44,7 @@ async fn synced_cluster() -> (Cluster, [usize; 3]) {
 async fn stand_in_serves_an_unflushed_write_from_its_replica() {
     let (cluster, [owner, stand_in, third]) = synced_cluster().await;
     let version = cluster.put(owner, "k", "new").await.unwrap().unwrap();
-    sleep(POLL_WAIT).await;
-    cluster.power_off(owner);
+    power_off_after_poll(&cluster, owner).await;
     for index in [third, stand_in, third] {
         let answer = cluster.get(index, "k").await.unwrap();
         assert_eq!((text(&answer), answer.version), ("new", Some(version)));
@@ -53,8 +57,7 @@ async fn stand_in_serves_an_unflushed_write_from_its_replica() {
 async fn deleted_key_stays_deleted_when_the_owner_dies() {
     let (cluster, [owner, _, third]) = synced_cluster().await;
     cluster.delete(owner, "k").await.unwrap();
-    sleep(POLL_WAIT).await;
-    cluster.power_off(owner);
+    power_off_after_poll(&cluster, owner).await;
     assert_eq!(cluster.read(third, "k").await, None);
     assert_eq!(cluster.table.loads(), 0);
 }
@@ -64,8 +67,7 @@ async fn stand_in_loads_a_flushed_key_once() {
     let (cluster, [owner, stand_in, third]) = synced_cluster().await;
     cluster.put(owner, "k", "new").await.unwrap();
     cluster.flush(&[owner]).await;
-    sleep(POLL_WAIT).await;
-    cluster.power_off(owner);
+    power_off_after_poll(&cluster, owner).await;
     for index in [third, stand_in] {
         assert_eq!(cluster.read(index, "k").await, some("new"));
     }
@@ -131,8 +133,7 @@ async fn stand_in_prefers_a_newer_replica_to_a_value_it_loaded() {
     assert_eq!(cluster.read(stand_in, "k").await, some("old"));
     cluster.reconnect(owner);
     cluster.put(owner, "k", "new").await.unwrap();
-    sleep(POLL_WAIT).await;
-    cluster.power_off(owner);
+    power_off_after_poll(&cluster, owner).await;
     assert_eq!(cluster.read(stand_in, "k").await, some("new"));
     assert_eq!(cluster.table.loads(), 1);
 }
@@ -165,8 +166,7 @@ async fn stand_in_load_fails_if_replicas_are_dropped_meanwhile() {
     let other = "{k}2";
     let [owner, stand_in, third] = cluster.roles(key);
     cluster.put(owner, other, "new").await.unwrap();
-    sleep(POLL_WAIT).await;
-    cluster.power_off(owner);
+    power_off_after_poll(&cluster, owner).await;
     cluster.table.pause_loads();
     let slow = cluster.spawn_get(stand_in, key);
     cluster.table.wait_for_loads(1).await;
@@ -201,8 +201,7 @@ async fn stand_in_does_not_serve_while_a_replica_is_unconfirmed() {
     cluster.block(third);
     cluster.disks[stand_in].hold_appends(true);
     assert_eq!(cluster.put(owner, "k", "new").await.unwrap_err().kind(), ErrorKind::Indeterminate);
-    sleep(POLL_WAIT).await;
-    cluster.power_off(owner);
+    power_off_after_poll(&cluster, owner).await;
     assert_unavailable(&cluster, stand_in, "k").await;
 }
 
@@ -216,8 +215,7 @@ async fn replica_that_missed_its_flush_mark_is_not_served() {
     cluster.table.set("k", "changed there");
     cluster.groups[owner].invalidate("k", TIMEOUT).await.unwrap();
     assert_eq!(cluster.records(stand_in, "k").len(), 1);
-    sleep(POLL_WAIT).await;
-    cluster.power_off(owner);
+    power_off_after_poll(&cluster, owner).await;
     assert_unavailable(&cluster, stand_in, "k").await;
 }
 
@@ -242,7 +240,6 @@ async fn stand_in_that_dropped_replicas_does_not_serve_until_resynced() {
 #[tokio::test(start_paused = true)]
 async fn stand_in_restarted_with_an_empty_disk_receives_all_replicas() {
     let (mut cluster, [owner, stand_in, _]) = start(Cluster::of(3).discovery(Discovery::Static)).await;
-    cluster.table.set("k", "old");
     cluster.put(owner, "k", "new").await.unwrap();
     sleep(SYNC_WAIT).await;
     cluster.disks[stand_in] = FakeRecords::new();

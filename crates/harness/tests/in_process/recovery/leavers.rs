@@ -18,9 +18,7 @@ async fn shrunk_cluster(min_members: usize) -> Cluster {
     slow.disable();
     serve_only(&cluster, &all, &all).await;
     sleep(FAILOVER_WAIT).await;
-    for key in numbered_keys(KEYS_LEN) {
-        cluster.put(0, &key, "unflushed").await.unwrap();
-    }
+    put_all(&cluster, &numbered_keys(KEYS_LEN), "unflushed").await;
     serve_only(&cluster, &all, &[0, 1]).await;
     sleep(FAILOVER_WAIT).await;
     (2..6).for_each(|index| cluster.crash(index));

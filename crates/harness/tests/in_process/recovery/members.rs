@@ -4,7 +4,7 @@ use super::*;
 
 /// Writes `k` on five nodes and loses its stand-in. No other disk has room for a new replica.
 async fn with_lost_replica() -> (Cluster, [usize; 5]) {
-    let (cluster, all) = with_pending_write().await;
+    let (cluster, all) = with_pending_write(Cluster::of(5)).await;
     all[2..].iter().for_each(|index| cluster.disks[*index].reject_appends(Some(disk_full_error())));
     lose(&cluster, &[all[1]]);
     sleep(FAILOVER_WAIT).await;
@@ -52,7 +52,7 @@ async fn departed_member_still_counts_if_the_owner_dies_before_sending_records()
 
 #[tokio::test(start_paused = true)]
 async fn abandoned_recovery_does_not_retain_departed_members() {
-    let (cluster, [owner, stand_in, third]) = with_pending_write().await;
+    let (cluster, [owner, stand_in, third]) = with_pending_write(Cluster::of(3)).await;
     cluster.disks[stand_in].reject_appends(Some(disk_full_error()));
     drain(&cluster, Some(owner)).await;
     drain(&cluster, None).await;
@@ -117,7 +117,6 @@ async fn group_opened_soon_after_a_handoff_does_not_wait_for_previous_owners_tha
 async fn newcomer_waits_for_the_member_that_served_alone() {
     let mut cluster = Cluster::of(1).write_behind().discovery(Discovery::Static).start().await;
     let key = placement_among(2).key_owned_by(1);
-    cluster.table.set(&key, "old");
     cluster.put(0, &key, "new").await.unwrap();
     cluster.disks.push(FakeRecords::new());
     // A restart does not end the wait.
@@ -148,7 +147,6 @@ async fn newcomer_asks_a_lone_member_again_after_a_failed_fetch() {
     for all in [&[0, 1][..], &[0, 1, 2]] {
         let cluster = with_lone_member(all.len()).await;
         let key = placement_among(all.len()).key_owned_by(1);
-        cluster.table.set(&key, "old");
         cluster.put(0, &key, "new").await.unwrap();
         cluster.withhold(0, is_records);
         for index in 1..all.len() {
@@ -186,7 +184,7 @@ async fn lone_member_is_not_skipped_if_its_slots_move_on_before_their_recovery_s
 
 #[tokio::test(start_paused = true)]
 async fn dead_listed_member_is_skipped_if_the_previous_owner_had_all_records() {
-    let (cluster, [_, stand_in, third]) = with_pending_write().await;
+    let (cluster, [_, stand_in, third]) = with_pending_write(Cluster::of(3)).await;
     cluster.power_off(third);
     serve_only(&cluster, &[0, 1, 2], &[stand_in, third]).await;
     // The quorum has not excluded the dead member by then (Q4).
@@ -232,18 +230,15 @@ async fn joiner_waits_for_the_owners_if_all_of_them_have_died() {
 
 #[tokio::test(start_paused = true)]
 async fn last_node_to_leave_a_cluster_that_stops_waits_for_the_others_after_a_restart() {
-    let (cluster, all @ [owner, stand_in, third, _, _]) = with_pending_write().await;
-    let last = &all[2..];
-    for index in last {
+    let (cluster, all @ [owner, stand_in, third, _, _]) = with_pending_write(Cluster::of(5)).await;
+    for index in &all[2..] {
         cluster.withhold(*index, is_replica);
     }
     serve_only(&cluster, &all, &[]).await;
     lose(&cluster, &[owner, stand_in]);
     sleep(FAILOVER_WAIT).await;
 
-    let cluster = start_without(next_run(&cluster), &[owner, stand_in]);
-    cluster.set_views(last, last);
-    sleep(FAILOVER_WAIT).await;
+    let cluster = start_and_remove(next_run(&cluster), [owner, stand_in]).await;
     assert_unavailable(&cluster, third, "k").await;
 }
 
@@ -262,7 +257,7 @@ async fn joiner_does_not_wait_for_members_that_drained_before_it_served() {
 
 #[tokio::test(start_paused = true)]
 async fn replicas_on_a_draining_node_are_replaced_before_it_leaves() {
-    let (cluster, [owner, stand_in, third]) = with_pending_write().await;
+    let (cluster, [owner, stand_in, third]) = with_pending_write(Cluster::of(3)).await;
     cluster.disks[third].hold_appends(true);
     drain(&cluster, Some(stand_in)).await;
     let now = Instant::now();

@@ -18,17 +18,6 @@ use larder_core::{
 
 use crate::{replicated::*, *};
 
-/// Enough simulated time for connected nodes to hand off slots and records.
-const HANDOFF_WAIT: Duration = Duration::from_millis(300);
-
-/// Starts a cluster with the unflushed write `k = old`. Also returns the nodes in the order in which they would own `k`.
-async fn with_pending_write<const COUNT: usize>() -> (Cluster, [usize; COUNT]) {
-    let (cluster, all) = start(Cluster::of(COUNT)).await;
-    cluster.put(all[0], "k", "old").await.unwrap();
-    sleep(HANDOFF_WAIT).await;
-    (cluster, all)
-}
-
 /// Gives every node a view in which the given node, if any, is draining.
 async fn drain(cluster: &Cluster, index: Option<usize>) {
     let draining = index.map(|index| (index, MemberState::Draining));
@@ -50,7 +39,7 @@ pub(crate) async fn serve_only(cluster: &Cluster, present: &[usize], serving: &[
 
 #[tokio::test(start_paused = true)]
 async fn slot_that_moves_during_takeover_is_flushed_by_only_one_node() {
-    let (cluster, [owner, stand_in, _]) = with_pending_write().await;
+    let (cluster, [owner, stand_in, _]) = with_pending_write(Cluster::of(3)).await;
     let takeover = cluster.disks[stand_in].hold_next_discard();
     drain(&cluster, Some(owner)).await;
     drain(&cluster, None).await;
@@ -63,7 +52,7 @@ async fn slot_that_moves_during_takeover_is_flushed_by_only_one_node() {
 
 #[tokio::test(start_paused = true)]
 async fn retried_takeover_does_not_complete_a_later_recovery() {
-    let (cluster, [owner, stand_in, _]) = with_pending_write().await;
+    let (cluster, [owner, stand_in, _]) = with_pending_write(Cluster::of(3)).await;
     let takeover = cluster.disks[stand_in].hold_next_discard();
     drain(&cluster, Some(owner)).await;
     drain(&cluster, None).await;
@@ -83,9 +72,7 @@ async fn retried_takeover_does_not_complete_a_later_recovery() {
 async fn a_node_stops_dropping_records_when_their_slots_come_back() {
     let cluster = Cluster::of(3).write_behind().start().await;
     let keys = cluster.keys_owned_by(0, 30);
-    for key in &keys {
-        cluster.put(0, key, "x").await.unwrap();
-    }
+    put_all(&cluster, &keys, "x").await;
     let first_page = cluster.disks[0].hold_next_discard();
     drain(&cluster, Some(0)).await;
     drain(&cluster, None).await;
@@ -100,9 +87,7 @@ async fn previous_owner_dead_letters_records_older_than_its_own_horizon() {
     cluster.disks[stand_in].forget_marks();
     // The previous owner has received its successor's horizon, and the other two nodes never return.
     cluster.disks[owner].raise_horizon("g".into(), cluster.disks[stand_in].horizon("g")).await.unwrap();
-    let restarted = start_without(next_run(&cluster).without_quorum(), &[stand_in, third]);
-    restarted.set_views(&[owner], &[owner]);
-    sleep(FAILOVER_WAIT).await;
+    let restarted = start_and_remove(next_run(&cluster).without_quorum(), [stand_in, third]).await;
     assert_eq!(restarted.nodes[owner].take_over_records().without.len(), 2);
     sleep(HANDOFF_WAIT).await;
     restarted.flush(&[owner]).await;
@@ -111,7 +96,7 @@ async fn previous_owner_dead_letters_records_older_than_its_own_horizon() {
 
 #[tokio::test(start_paused = true)]
 async fn stand_in_does_not_serve_a_replica_whose_flush_mark_it_missed() {
-    let (cluster, [owner, stand_in, _]) = with_pending_write().await;
+    let (cluster, [owner, stand_in, _]) = with_pending_write(Cluster::of(3)).await;
     cluster.block(stand_in);
     cluster.put(owner, "k", "new").await.unwrap();
     cluster.flush(&[owner]).await;
@@ -125,7 +110,7 @@ async fn stand_in_does_not_serve_a_replica_whose_flush_mark_it_missed() {
 
 #[tokio::test(start_paused = true)]
 async fn late_page_of_a_superseded_recovery_does_not_demote_records() {
-    let (cluster, all @ [_, stand_in, third]) = with_pending_write().await;
+    let (cluster, all @ [_, stand_in, third]) = with_pending_write(Cluster::of(3)).await;
     let page = cluster.filter(stand_in).hold_next_reply(has_records);
     serve_only(&cluster, &all, &[third]).await;
     // The key's slot leaves and returns, while other slots of the first recovery stay.
@@ -161,7 +146,7 @@ async fn late_recovery_does_not_start_flushes_under_a_later_term() {
 
 #[tokio::test(start_paused = true)]
 async fn slot_that_is_claimed_after_its_grace_period_is_no_longer_flushed() {
-    let (cluster, all @ [owner, stand_in, third]) = with_pending_write().await;
+    let (cluster, all @ [owner, stand_in, third]) = with_pending_write(Cluster::of(3)).await;
     cluster.withhold(owner, is_records);
     cluster.change_views(&[owner], &serving_only(&all, &[stand_in, third]));
     sleep(2 * GroupConfig::default().hot_lease).await;
@@ -176,8 +161,7 @@ async fn slot_that_is_claimed_after_its_grace_period_is_no_longer_flushed() {
 
 #[tokio::test(start_paused = true)]
 async fn opening_a_group_twice_does_not_restart_its_recovery() {
-    let (cluster, [owner, _, _]) = with_pending_write().await;
-    cluster.disks[owner].clear_flush_queue();
+    let (cluster, [owner, _, _]) = with_pending_write(Cluster::of(3)).await;
     advance_horizon(&cluster, &[0, 1, 2]).await;
     assert_eq!(open_group(&cluster, owner, "g").map(drop).unwrap_err().kind(), ErrorKind::Invalid);
     sleep(FAILOVER_WAIT).await;
@@ -194,7 +178,6 @@ async fn pending_record_moves_to_a_joiner_that_was_refused_at_first() {
     cluster.resume_tasks(holder);
     sleep(FAILOVER_WAIT).await;
     cluster.put(holder, "k", "waits").await.unwrap();
-    cluster.disks[holder].clear_flush_queue();
     advance_horizon(&cluster, &[holder]).await;
     cluster.resume_tasks(joiner);
     sleep(HANDOFF_WAIT).await;
@@ -205,8 +188,7 @@ async fn pending_record_moves_to_a_joiner_that_was_refused_at_first() {
 
 #[tokio::test(start_paused = true)]
 async fn pending_record_returns_to_an_owner_that_missed_a_confirmation() {
-    let (cluster, all @ [owner, _, _]) = with_pending_write().await;
-    cluster.disks[owner].clear_flush_queue();
+    let (cluster, all @ [owner, _, _]) = with_pending_write(Cluster::of(3)).await;
     advance_horizon(&cluster, &all).await;
     let confirmations = cluster.withhold(owner, |it| matches!(it, ControlCall::Confirm { .. }));
     drain(&cluster, Some(owner)).await;
@@ -240,7 +222,7 @@ async fn send_replica(cluster: &Cluster, from: usize, to: usize, record: Record)
 /// The draining owner's transfer to the next stand-in is slower than the new owner's recovery and replication.
 #[tokio::test(start_paused = true)]
 async fn late_replica_from_the_previous_owner_does_not_cost_the_new_owner_its_own() {
-    let (cluster, [owner, stand_in, third]) = with_pending_write().await;
+    let (cluster, [owner, stand_in, third]) = with_pending_write(Cluster::of(3)).await;
     let record = cluster.records(owner, "k").remove(0);
     let forgets = cluster.withhold(third, is_forget);
     drain(&cluster, Some(owner)).await;
@@ -251,7 +233,7 @@ async fn late_replica_from_the_previous_owner_does_not_cost_the_new_owner_its_ow
 
 #[tokio::test(start_paused = true)]
 async fn forget_spares_a_replica_that_its_sender_has_sent_since_the_page_was_read() {
-    let (cluster, [owner, stand_in, third]) = with_pending_write().await;
+    let (cluster, [owner, stand_in, third]) = with_pending_write(Cluster::of(3)).await;
     let record = cluster.records(owner, "k").remove(0);
     let page = cluster.disks[stand_in].hold_next_page();
     let forget = RecordsOp::Forget { slots: std::iter::once(slot("k")).collect() };
@@ -264,7 +246,7 @@ async fn forget_spares_a_replica_that_its_sender_has_sent_since_the_page_was_rea
 
 #[tokio::test(start_paused = true)]
 async fn late_page_does_not_cost_the_next_owner_a_replica_that_is_still_queued() {
-    let (cluster, all @ [owner, stand_in, third]) = with_pending_write().await;
+    let (cluster, all @ [owner, stand_in, third]) = with_pending_write(Cluster::of(3)).await;
     let [last_page, first_page] = [owner, stand_in].map(|index| cluster.filter(index).hold_next_reply(has_records));
     serve_only(&cluster, &all, &[third]).await;
     // The draining owner may have sent a replica ahead.
@@ -286,7 +268,7 @@ async fn late_page_does_not_cost_the_next_owner_a_replica_that_is_still_queued()
 /// The first caller's deadline passes during the recovery (G5).
 #[tokio::test(start_paused = true)]
 async fn impatient_caller_does_not_fail_others_that_wait_for_a_recovery() {
-    let (cluster, all @ [_, stand_in, third]) = with_pending_write().await;
+    let (cluster, all @ [_, stand_in, third]) = with_pending_write(Cluster::of(3)).await;
     cluster.nodes.iter().for_each(|node| node.limit_handoffs(0));
     let page = cluster.filter(stand_in).hold_next_reply(has_records);
     serve_only(&cluster, &all, &[third]).await;
@@ -305,8 +287,7 @@ async fn impatient_caller_does_not_fail_others_that_wait_for_a_recovery() {
 /// The peer keeps its view and its replicas while it is paused, so it does not know that it has missed anything.
 #[tokio::test(start_paused = true)]
 async fn returning_peer_gets_the_flush_marks_from_the_time_when_the_owner_was_alone() {
-    let (cluster, [owner, peer]) = start(Cluster::of(2).without_quorum()).await;
-    cluster.put(owner, "k", "old").await.unwrap();
+    let (cluster, [owner, peer]) = with_pending_write(Cluster::of(2).without_quorum()).await;
     sleep(FAILOVER_WAIT).await;
     suspend(&cluster, peer);
     cluster.unlist(peer);
@@ -322,7 +303,7 @@ async fn returning_peer_gets_the_flush_marks_from_the_time_when_the_owner_was_al
 /// The node that stores the replica has not seen the drain yet.
 #[tokio::test(start_paused = true)]
 async fn replica_of_the_new_owner_survives_on_a_node_with_an_outdated_view() {
-    let (cluster, [owner, stand_in, third]) = with_pending_write().await;
+    let (cluster, [owner, stand_in, third]) = with_pending_write(Cluster::of(3)).await;
     send_replica(&cluster, owner, third, cluster.records(owner, "k").remove(0)).await;
     let draining = cluster.members_with(&[(owner, MemberState::Draining)]);
     cluster.change_views(&[owner, stand_in], &draining);
@@ -348,7 +329,7 @@ async fn write_that_starts_alone_is_replicated_if_a_peer_returns_before_its_appe
 /// The first attempt reached only its owner's disk, and a later write took its place.
 #[tokio::test(start_paused = true)]
 async fn superseded_record_does_not_make_the_retry_of_its_write_succeed() {
-    let (cluster, [owner, stand_in, _]) = with_pending_write().await;
+    let (cluster, [owner, stand_in, _]) = with_pending_write(Cluster::of(3)).await;
     let id = cluster.records(owner, "k").remove(0).id;
     let earlier = id.place.clone().at(Version::new(HybridTime::from_bits(id.version.reading().to_bits() - 1), 1));
     let orphan = Record::new(earlier, Change::Put(Value::from("first"))).with_idempotency_key("once");

@@ -4,8 +4,8 @@ use larder_core::{behind::FetchCursor, internal::RecordsPage};
 
 use super::*;
 
-/// Lets a suspended owner flush as soon as it may. Without a quorum, the flusher's timer is the first to fire. With one,
-/// it gets no turn.
+/// Lets a suspended owner flush as soon as it may. Without a quorum, the flusher's timer is the first to fire. With
+/// one, it gets no turn.
 async fn wake_flusher(cluster: &Cluster, owner: usize) {
     let needs_quorum = cluster.nodes[owner].min_members() > 1;
     let turn = timeout(FAILOVER_WAIT, cluster.groups[owner].flushes().origin_turn());
@@ -55,8 +55,7 @@ async fn replaced_owner_does_not_confirm_its_old_records_as_pending() {
 #[tokio::test(start_paused = true)]
 async fn paused_owner_recovers_writes_acknowledged_by_its_dead_successor() {
     for min_members in [1, 2] {
-        let (cluster, [owner, stand_in, third]) = start(Cluster::of(3).min_members(min_members)).await;
-        cluster.put(owner, "k", "old").await.unwrap();
+        let (cluster, [owner, stand_in, third]) = with_pending_write(Cluster::of(3).min_members(min_members)).await;
         suspend(&cluster, owner);
         cluster.unlist(owner);
         sleep(FAILOVER_WAIT).await;

@@ -4,8 +4,7 @@ use super::*;
 
 #[tokio::test(start_paused = true)]
 async fn static_cluster_restart_keeps_pending_writes_older_than_the_horizon() {
-    let (cluster, [owner, _, _]) = with_pending_write().await;
-    cluster.disks[owner].clear_flush_queue();
+    let (cluster, [owner, _, _]) = with_pending_write(Cluster::of(3)).await;
     advance_horizon(&cluster, &[0, 1, 2]).await;
     // This write substitutes for the clock reservation that a real node stores in its journal.
     cluster.put(owner, &cluster.key_owned_by(owner), "x").await.unwrap();
@@ -89,12 +88,11 @@ async fn static_node_that_is_off_its_own_list_stays_in_doubt_until_it_has_recove
 
 #[tokio::test(start_paused = true)]
 async fn interrupted_start_of_a_static_node_keeps_pending_writes_older_than_the_horizon() {
-    let (cluster, [owner, _, _]) = with_pending_write().await;
+    let (cluster, [owner, _, _]) = with_pending_write(Cluster::of(3)).await;
     cluster.disks[owner].clear_flush_queue();
     // The horizon passes the record in a later run than the one that wrote it.
     let cluster = next_static_run(&cluster).start().await;
     sleep(FAILOVER_WAIT).await;
-    cluster.disks[owner].clear_flush_queue();
     advance_horizon(&cluster, &[0, 1, 2]).await;
     reserve_clock(&cluster, &cluster.disks[owner]).await;
     interrupt_start(&cluster, owner).await;
@@ -104,8 +102,7 @@ async fn interrupted_start_of_a_static_node_keeps_pending_writes_older_than_the_
 /// A restarted node claims each slot from its stand-in, so it recovers those of a missing one later than the others.
 #[tokio::test(start_paused = true)]
 async fn static_restart_keeps_old_pending_writes_whose_stand_in_starts_late() {
-    let (cluster, [owner, stand_in, _]) = with_pending_write().await;
-    cluster.disks[owner].clear_flush_queue();
+    let (cluster, [owner, stand_in, _]) = with_pending_write(Cluster::of(3)).await;
     advance_horizon(&cluster, &[0, 1, 2]).await;
     reserve_clock(&cluster, &cluster.disks[owner]).await;
     let run = start_without(next_static_run(&cluster), &[stand_in]);

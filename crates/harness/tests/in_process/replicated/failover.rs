@@ -8,7 +8,6 @@ use super::*;
 #[tokio::test(start_paused = true)]
 async fn new_owner_serves_and_flushes_the_records_of_a_killed_owner() {
     let (cluster, [owner, stand_in, third]) = start(Cluster::of(3)).await;
-    cluster.table.set("k", "old");
     let write = async || {
         let op = WriteOp::Put { value: "new".into(), ttl: None };
         let options = WriteOptions { idempotency_key: Some("once".into()), ..WriteOptions::default() };
@@ -29,7 +28,6 @@ async fn new_owner_serves_and_flushes_the_records_of_a_killed_owner() {
 #[tokio::test(start_paused = true)]
 async fn error_that_names_no_refusal_does_not_end_a_fetch_of_records() {
     let (cluster, [owner, stand_in, third]) = start(Cluster::of(3)).await;
-    cluster.table.set("k", "old");
     // The replica goes to the third node, so the next owner has to fetch it.
     let without_replica = cluster.withhold(stand_in, is_records);
     without_replica.reject();
@@ -90,8 +88,7 @@ async fn records_follow_their_slot_to_a_joiner() {
         cluster.put(2, key, "newer").await.unwrap();
     }
     sleep(SECOND).await;
-    let moved = keys.iter().filter(|key| cluster.owner(key) == 3).count();
-    assert!(moved > 0);
+    assert!(keys.iter().any(|key| cluster.owner(key) == 3));
     for key in &keys {
         let owner = cluster.owner(key);
         let holders = cluster.holders(key);
@@ -111,11 +108,9 @@ async fn records_follow_their_slot_to_a_joiner() {
 /// A takeover forces recovery to finish without the members that have not replied (B4, B6).
 #[tokio::test(start_paused = true)]
 async fn takeover_skips_missing_members_and_reports_them() {
-    let (before, [owner, stand_in, third, fourth, fifth]) = start(Cluster::of(5)).await;
+    let (before, [owner, stand_in, third, _, _]) = start(Cluster::of(5)).await;
     before.put(0, "k", "new").await.unwrap();
-    let restarted = start_without(next_run(&before), &[stand_in, third]);
-    restarted.set_views(&[owner, fourth, fifth], &[owner, fourth, fifth]);
-    sleep(FAILOVER_WAIT).await;
+    let restarted = start_and_remove(next_run(&before), [stand_in, third]).await;
     assert_unavailable(&restarted, owner, "k").await;
     let takeover = restarted.nodes[owner].take_over_records();
     assert_eq!(takeover.without.len(), 2);
@@ -204,10 +199,8 @@ async fn takeover_restores_reads_even_if_no_peer_can_store_replicas() {
 /// With a fencing origin, the delayed flush of a paused owner cannot overwrite its successor's write.
 #[tokio::test(start_paused = true)]
 async fn fencing_origin_rejects_a_late_flush_from_the_previous_owner() {
-    let cluster = Cluster::of(3).write_behind().start().await;
+    let (cluster, [owner, stand_in, third]) = with_pending_write(Cluster::of(3)).await;
     cluster.table.enable_fencing();
-    let [owner, stand_in, third] = cluster.roles("k");
-    cluster.put(owner, "k", "old").await.unwrap();
     // The owner is paused after it has sent its flush to the origin.
     cluster.table.pause_writes();
     let disk = cluster.disks[owner].clone();
@@ -235,14 +228,11 @@ async fn fencing_origin_rejects_a_late_flush_from_the_previous_owner() {
 #[tokio::test(start_paused = true)]
 async fn draining_node_hands_off_its_unflushed_records() {
     let cluster = Cluster::of(3).write_behind().start().await;
-    for key in numbered_keys(20) {
-        cluster.put(0, &key, "x").await.unwrap();
-    }
+    put_all(&cluster, &numbered_keys(20), "x").await;
     cluster.disks[0].clear_flush_queue();
     cluster.set_states(&[(0, MemberState::Draining)]);
     let now = Instant::now();
-    let remaining = cluster.nodes[0].drain_records(now, now + 30 * SECOND).await;
-    assert_eq!(remaining, 0);
+    assert_eq!(cluster.nodes[0].drain_records(now, now + 30 * SECOND).await, 0);
     lose(&cluster, &[0]);
     for key in numbered_keys(20) {
         assert_serves(&cluster, 1, &key, "x").await;

@@ -16,12 +16,23 @@ use larder_core::{
 
 use crate::*;
 
+/// Enough simulated time for connected nodes to hand off slots and records.
+pub(crate) const HANDOFF_WAIT: Duration = Duration::from_millis(300);
+
 /// Enough simulated time for nodes to replace an unresponsive member.
 pub(crate) const FAILOVER_WAIT: Duration = Duration::from_secs(10);
 
 /// Starts nodes that write behind. Also returns them in the order in which they would own `k`.
 pub(crate) async fn start<const COUNT: usize>(nodes: ClusterBuilder) -> (Cluster, [usize; COUNT]) {
     (nodes.write_behind().start().await, succession())
+}
+
+/// Like [`start`], with the unflushed write `k = old`.
+pub(crate) async fn with_pending_write<const COUNT: usize>(nodes: ClusterBuilder) -> (Cluster, [usize; COUNT]) {
+    let (cluster, all) = start(nodes).await;
+    cluster.put(all[0], "k", "old").await.unwrap();
+    sleep(HANDOFF_WAIT).await;
+    (cluster, all)
 }
 
 /// Returns the owner of `k`, its stand-in, the node that would own it without these two, and so on.
@@ -52,6 +63,14 @@ pub(crate) fn start_without(nodes: ClusterBuilder, late: &[usize]) -> Cluster {
     let cluster = nodes.start_paused();
     cluster.resume_all_tasks();
     late.iter().for_each(|index| suspend(&cluster, *index));
+    cluster
+}
+
+/// Starts all nodes but the `missing` ones, which the others remove and wait for.
+pub(crate) async fn start_and_remove(nodes: ClusterBuilder, missing: [usize; 2]) -> Cluster {
+    let cluster = start_without(nodes, &missing);
+    missing.into_iter().for_each(|index| cluster.unlist(index));
+    sleep(FAILOVER_WAIT).await;
     cluster
 }
 
@@ -116,6 +135,12 @@ pub(crate) fn disk_full_error() -> Error {
     Error::new(ErrorKind::Overloaded, "the disk is full")
 }
 
+pub(crate) async fn put_all(cluster: &Cluster, keys: &[String], value: &str) {
+    for key in keys {
+        cluster.put(0, key, value).await.unwrap();
+    }
+}
+
 /// Repeats a get for as long as it fails, and asserts that the first answer is `value`.
 pub(crate) async fn assert_serves(cluster: &Cluster, index: usize, key: &str, value: &str) {
     let deadline = Instant::now() + 60 * SECOND;
@@ -147,8 +172,9 @@ fn names_of(cluster: &Cluster, indexes: &[usize]) -> Vec<Arc<str>> {
     names
 }
 
-/// Writes and flushes other keys, then discards all flush marks. This moves the horizon past any pending record.
+/// Moves the horizon past all pending records: it flushes later writes in their place, and discards all flush marks.
 pub(crate) async fn advance_horizon(cluster: &Cluster, indexes: &[usize]) {
+    indexes.iter().for_each(|index| cluster.disks[*index].clear_flush_queue());
     for number in 0..20 {
         cluster.put(indexes[0], &format!("later{number}"), "x").await.unwrap();
     }
@@ -158,8 +184,7 @@ pub(crate) async fn advance_horizon(cluster: &Cluster, indexes: &[usize]) {
 
 /// Suspends the owner with `k = old` unflushed. The other two nodes replace it and flush `k = new`.
 pub(crate) async fn with_replaced_owner(min_members: usize) -> (Cluster, [usize; 3]) {
-    let (cluster, [owner, stand_in, third]) = start(Cluster::of(3).min_members(min_members)).await;
-    cluster.put(owner, "k", "old").await.unwrap();
+    let (cluster, [owner, stand_in, third]) = with_pending_write(Cluster::of(3).min_members(min_members)).await;
     suspend(&cluster, owner);
     cluster.unlist(owner);
     sleep(FAILOVER_WAIT).await;

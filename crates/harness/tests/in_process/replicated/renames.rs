@@ -4,9 +4,7 @@ use super::*;
 
 async fn with_unflushed_writes(count: usize) -> Cluster {
     let cluster = Cluster::of(count).write_behind().start().await;
-    for key in numbered_keys(20) {
-        cluster.put(0, &key, "unflushed").await.unwrap();
-    }
+    put_all(&cluster, &numbered_keys(20), "unflushed").await;
     cluster
 }
 

@@ -29,10 +29,8 @@ async fn re_added_static_member_does_not_overwrite_a_newer_flush() {
 /// The node was absent for so long that the other nodes have discarded their flush marks.
 #[tokio::test(start_paused = true)]
 async fn long_absent_static_member_moves_old_records_to_dead_letters() {
-    let (cluster, [owner, stand_in, third]) = with_replaced_owner(2).await;
-    for index in [stand_in, third] {
-        cluster.disks[index].forget_marks();
-    }
+    let (cluster, [owner, ..]) = with_replaced_owner(2).await;
+    cluster.disks.iter().for_each(FakeRecords::forget_marks);
     let restarted = next_static_run(&cluster).start().await;
     assert_serves(&restarted, owner, "k", "new").await;
     restarted.flush(&[0, 1, 2]).await;
@@ -42,8 +40,7 @@ async fn long_absent_static_member_moves_old_records_to_dead_letters() {
 /// The owner persists the dead letter before the replica is deleted (B5).
 #[tokio::test(start_paused = true)]
 async fn rejected_write_becomes_a_dead_letter_before_its_replica_is_deleted() {
-    let (cluster, [owner, stand_in, third]) = start(Cluster::of(3)).await;
-    cluster.put(owner, "k", "v").await.unwrap();
+    let (cluster, [owner, stand_in, third]) = with_pending_write(Cluster::of(3)).await;
     cluster.table.set_write_mode(FakeWriteMode::Reject);
     cluster.hold(stand_in);
     cluster.hold(third);
@@ -57,12 +54,9 @@ async fn rejected_write_becomes_a_dead_letter_before_its_replica_is_deleted() {
 /// After a restart, a node neither serves nor flushes until every member of its last view has replied (B6).
 #[tokio::test(start_paused = true)]
 async fn restarted_node_waits_for_all_members_before_serving_or_flushing() {
-    let (before, all @ [owner, stand_in, third, fourth, fifth]) = start(Cluster::of(5)).await;
-    before.table.set("k", "old");
+    let (before, all @ [owner, stand_in, third, _, _]) = start(Cluster::of(5)).await;
     before.put(0, "k", "new").await.unwrap();
-    let restarted = start_without(next_run(&before), &[stand_in, third]);
-    restarted.set_views(&[owner, fourth, fifth], &[owner, fourth, fifth]);
-    sleep(FAILOVER_WAIT).await;
+    let restarted = start_and_remove(next_run(&before), [stand_in, third]).await;
     assert_unavailable(&restarted, owner, "k").await;
     assert_eq!(restarted.put(owner, "k", "x").await.unwrap_err().kind(), ErrorKind::OwnerUnreachable);
     assert_eq!(restarted.disks[owner].flush().await.unwrap(), 0);
@@ -82,7 +76,6 @@ async fn restarted_node_waits_for_all_members_before_serving_or_flushing() {
 #[tokio::test(start_paused = true)]
 async fn node_that_lost_its_disk_recovers_records_from_its_peers() {
     let (mut before, [owner, _, _]) = start(Cluster::of(3)).await;
-    before.table.set("k", "old");
     before.put(0, "k", "new").await.unwrap();
     before.disks[owner] = FakeRecords::new();
     let restarted = start_without(next_static_run(&before), &[]);
@@ -94,7 +87,6 @@ async fn node_that_lost_its_disk_recovers_records_from_its_peers() {
 async fn pending_record_moves_to_the_next_owner_regardless_of_age() {
     let (cluster, [owner, stand_in, third]) = start(Cluster::of(3)).await;
     cluster.put(owner, "k", "waits").await.unwrap();
-    cluster.disks[owner].clear_flush_queue();
     advance_horizon(&cluster, &[owner, stand_in, third]).await;
     cluster.set_states(&[(owner, MemberState::Draining)]);
     assert_serves(&cluster, stand_in, "k", "waits").await;
@@ -119,8 +111,7 @@ async fn returning_record_older_than_the_horizon_becomes_a_dead_letter() {
 /// The horizon also applies to a replica whose holder was unreachable during the flush (B5).
 #[tokio::test(start_paused = true)]
 async fn replica_that_missed_its_flush_mark_is_not_flushed_after_failover() {
-    let (cluster, [owner, stand_in, third, _, _]) = start(Cluster::of(5)).await;
-    cluster.put(owner, "k", "old").await.unwrap();
+    let (cluster, [owner, stand_in, third, _, _]) = with_pending_write(Cluster::of(5)).await;
     cluster.block(stand_in);
     cluster.put(owner, "k", "new").await.unwrap();
     cluster.disks[owner].flush().await.unwrap();
@@ -143,9 +134,7 @@ async fn replica_that_missed_its_flush_mark_is_not_flushed_after_failover() {
 async fn group_opened_on_an_active_node_waits_for_all_members() {
     let (before, [owner, stand_in, third, fourth, fifth]) = start(Cluster::of(5)).await;
     before.put(0, "k", "new").await.unwrap();
-    let cluster = start_without(next_run(&before).groups(open_plain_group), &[stand_in, third]);
-    cluster.set_views(&[owner, fourth, fifth], &[owner, fourth, fifth]);
-    sleep(FAILOVER_WAIT).await;
+    let cluster = start_and_remove(next_run(&before).groups(open_plain_group), [stand_in, third]).await;
     cluster.put(owner, &own_key(&cluster.nodes[owner], "plain"), "x").await.unwrap();
 
     let [group, ..] = [owner, fourth, fifth].map(|index| open_group(&cluster, index, "g").unwrap());

@@ -81,9 +81,7 @@ async fn view_change_during_re_replication_loses_no_records() {
 async fn re_replication_is_batched() {
     let cluster = Cluster::of(3).write_behind().start().await;
     let keys = numbered_keys(60);
-    for key in &keys {
-        cluster.put(0, key, "x").await.unwrap();
-    }
+    put_all(&cluster, &keys, "x").await;
     let appends = || cluster.disks[0].appends() + cluster.disks[1].appends();
     let before = appends();
     lose(&cluster, &[2]);
@@ -96,8 +94,7 @@ async fn re_replication_is_batched() {
 /// No member accepts the write's own replica, but a later owner would recover the transferred one.
 #[tokio::test(start_paused = true)]
 async fn write_that_a_transfer_has_copied_is_not_reported_as_rejected() {
-    let (cluster, [owner, stand_in, third]) = start(Cluster::of(3)).await;
-    cluster.put(owner, "k", "old").await.unwrap();
+    let (cluster, [owner, stand_in, third]) = with_pending_write(Cluster::of(3)).await;
     cluster.disks[stand_in].hold_appends(true);
     let put = cluster.spawn_put(owner, "k", "new");
     run_ready_tasks().await;

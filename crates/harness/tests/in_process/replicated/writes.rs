@@ -65,8 +65,7 @@ async fn write_is_indeterminate_if_its_replica_cannot_be_rolled_back() {
 /// The previous owner does not know that the replica was flushed, so the handoff must reject its older entry (H2).
 #[tokio::test(start_paused = true)]
 async fn handoff_does_not_hide_a_record_that_the_new_owner_flushed() {
-    let (cluster, [owner, stand_in, _]) = start(Cluster::of(3)).await;
-    cluster.put(owner, "k", "old").await.unwrap();
+    let (cluster, [owner, stand_in, _]) = with_pending_write(Cluster::of(3)).await;
     cluster.flush(&[owner]).await;
     let put = put_blocked_at_owner(&cluster).await;
     cluster.settle_with_states(&[(owner, MemberState::Draining)]).await;
@@ -144,8 +143,7 @@ async fn flush_mark_is_on_two_disks_before_the_next_flush_of_the_key() {
 /// Leases are revoked before the acknowledgement in write-behind groups too (P4).
 #[tokio::test(start_paused = true)]
 async fn hot_copies_are_dropped_before_a_write_is_acknowledged() {
-    let (cluster, [owner, _, third]) = start(Cluster::of(3)).await;
-    cluster.put(owner, "k", "old").await.unwrap();
+    let (cluster, [owner, _, third]) = with_pending_write(Cluster::of(3)).await;
     make_hot(&cluster, "k", &[third]).await;
     cluster.put(owner, "k", "new").await.unwrap();
     assert_eq!(cluster.read(third, "k").await, some("new"));
@@ -164,8 +162,7 @@ async fn flush_mark_is_re_replicated_after_a_view_change() {
 
 #[tokio::test(start_paused = true)]
 async fn write_that_can_be_neither_replicated_nor_discarded_is_served_and_flushed() {
-    let (cluster, [owner, stand_in]) = start(Cluster::of(2)).await;
-    cluster.put(owner, "k", "old").await.unwrap();
+    let (cluster, [owner, stand_in]) = with_pending_write(Cluster::of(2)).await;
     cluster.flush(&[owner]).await;
     let busy = || Error::new(ErrorKind::Overloaded, "the journal is busy");
     cluster.disks[stand_in].reject_appends(Some(busy()));
