@@ -228,6 +228,13 @@ impl GroupMoves {
         self.incomplete(slots).difference(&self.contents.awaited())
     }
 
+    /// Like [`receiving`](Self::receiving), but includes the slots of a previous owner that is no longer listed, until
+    /// it falls silent.
+    pub(crate) fn fetching(&self, slots: &SlotSet) -> SlotSet {
+        let released = self.contents.released_by(|_| true).intersection(slots).difference(&self.contents.on_demand());
+        self.incomplete(slots).union(&released).difference(&self.contents.awaited())
+    }
+
     /// Returns whether `slots` should not return to `releaser` yet, because this node is still fetching from its store.
     /// The slots' requests wait meanwhile, so values that the origin has too get only a short time.
     pub(crate) fn needs_values_from(&self, releaser: &str, slots: &SlotSet) -> bool {

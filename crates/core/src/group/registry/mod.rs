@@ -204,7 +204,7 @@ impl GroupRegistry {
         let released = self.ownership.slots().acquired_by_release(slots);
         let groups = self.all();
         SlotSet::union_of(
-            groups.iter().filter(|it| it.merger().is_some()).map(|it| it.parts().moves.receiving(&released)),
+            groups.iter().filter(|it| it.merger().is_some()).map(|it| it.parts().moves.fetching(&released)),
         )
     }
 

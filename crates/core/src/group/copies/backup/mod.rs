@@ -486,8 +486,11 @@ impl LocalBackup {
         }
         let mut useless = SlotSet::default();
         for copy in &state.ledger.held {
-            let is_unused = now.since(copy.used_at) > USELESS_COPY_TIME;
-            if is_unused && !self.may_be_restored(&state, copy) {
+            let unused_for = now.since(copy.used_at);
+            if unused_for > USELESS_COPY_TIME / 2 && copy.stage.takes_updates() {
+                self.probe_owner(copy);
+            }
+            if unused_for > USELESS_COPY_TIME && !self.may_be_restored(&state, copy) {
                 useless.insert_all(&copy.slots);
             }
         }
@@ -505,6 +508,15 @@ impl LocalBackup {
                 this.purge_outdated();
                 this.stores.resize();
             });
+        }
+    }
+
+    /// Finds out whether the owner of a copy that gets no updates is down. Otherwise only a request for one of its keys
+    /// would show that, and an idle node would take the copy for abandoned.
+    fn probe_owner(&self, copy: &HeldCopy) {
+        let view = self.cluster.view();
+        if let Some(owner) = view.peer(&copy.owner.0).filter(|owner| owner.unreached_for().is_none()).cloned() {
+            tokio::spawn(async move { owner.check_health().await });
         }
     }
 
