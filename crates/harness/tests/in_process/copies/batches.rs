@@ -2,17 +2,13 @@
 
 use bytes::{Buf, BufMut, Bytes};
 use futures_util::FutureExt;
-use larder_core::{
-    claim::{ControlMessage, EditCall},
-    internal::EditOrder,
-    stats::WriteResult,
-};
+use larder_core::{claim::EditCall, internal::EditOrder, stats::WriteResult};
 
 use super::*;
 use crate::edit_batches::{Replace, edit_at_owner, replace_here};
 
 /// Shorter than the time after which a silent holder is replaced.
-const SHORT_TIMEOUT: Duration = Duration::from_secs(1);
+const SHORT_TIMEOUT: Duration = SECOND;
 
 const ONE: &[u8] = &1_i64.to_be_bytes();
 
@@ -26,23 +22,20 @@ fn keys_with_both_holders(cluster: &Cluster, count: usize) -> Vec<String> {
 
 #[tokio::test(start_paused = true)]
 async fn batch_takes_one_round_trip_to_its_holders_and_survives_its_owner() {
-    let cluster = start(3).await;
+    let cluster = start(with_copies(3)).await;
     let keys = keys_with_both_holders(&cluster, 20);
     let edits = Vec::from_iter(keys.iter().map(|key| (&**key, ONE)));
     let began = Instant::now();
     let outcomes = edit_at_owner(&cluster.groups[1], "larder.increment", &edits, EditOrder::Any, TIMEOUT).await;
     assert_eq!(outcomes, vec![Some(Ok(Bytes::from(ONE))); 20]);
     assert!(began.elapsed() <= Duration::from_millis(4), "{:?}", began.elapsed());
-    cluster.crash(0);
-    cluster.remove(0, &[1, 2]);
-    for key in &keys {
-        assert_eq!(cluster.read(1, key).await.as_deref(), Some("1"));
-    }
+    crash_and_unlist(&cluster, 0);
+    assert_each(&cluster, 1, keys, Some("1")).await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn silent_holder_fails_only_its_own_writes_of_a_batch() {
-    let cluster = start(3).await;
+    let cluster = start(with_copies(3)).await;
     let keys = keys_with_both_holders(&cluster, 4);
     let edits = Vec::from_iter(keys.iter().map(|key| (&**key, ONE)));
     cluster.hold(2);
@@ -57,7 +50,7 @@ async fn silent_holder_fails_only_its_own_writes_of_a_batch() {
 /// number of fields.
 #[tokio::test(start_paused = true)]
 async fn older_requester_does_not_take_an_unconfirmed_write_for_a_skipped_one() {
-    let cluster = start(3).await;
+    let cluster = start(with_copies(3)).await;
     let mut steps = Vec::new();
     for key in keys_with_both_holders(&cluster, 2) {
         for field in [key.as_bytes(), ONE] {
@@ -73,9 +66,8 @@ async fn older_requester_does_not_take_an_unconfirmed_write_for_a_skipped_one() 
         steps: steps.into(),
         deadline: Instant::now() + SHORT_TIMEOUT,
     });
-    let request = ControlMessage::new("n1".into(), cluster.nodes[1].identity().incarnation(), call);
-    let reply = cluster.nodes[0].service(Protocol::Grpc).control(request).await;
-    let Ok(ControlReply::Edit(mut reply)) = reply else { panic!("{reply:?}") };
+    let reply = call_as(&cluster, 1, 0, call).await;
+    let ControlReply::Edit(mut reply) = reply else { panic!("{reply:?}") };
     let mut field_count = 0;
     while reply.has_remaining() {
         let len = reply.get_u32();
@@ -87,14 +79,13 @@ async fn older_requester_does_not_take_an_unconfirmed_write_for_a_skipped_one() 
 
 #[tokio::test(start_paused = true)]
 async fn cancelled_batch_still_copies_what_it_has_written() {
-    let cluster = start(3).await;
+    let cluster = start(with_copies(3)).await;
     let key = cluster.key_owned_by(0);
     cluster.put(0, &key, "old").await.unwrap();
     // A batch yields after a slow edit, before it has told the holders.
     let mut edits = [Replace { run_time: Duration::from_millis(1), ..Replace::new(&key, "new") }];
     assert!(replace_here(&cluster.groups[0], &mut edits).now_or_never().is_none());
     sleep(Duration::from_millis(10)).await;
-    cluster.crash(0);
-    cluster.remove(0, &[1, 2]);
+    crash_and_unlist(&cluster, 0);
     assert_eq!(cluster.read(1, &key).await.as_deref(), Some("new"));
 }

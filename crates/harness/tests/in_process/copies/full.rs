@@ -1,7 +1,6 @@
 //! Groups with copies that have filled up and evict, through deploys and crashes (K1, H1).
 
 use larder_core::{internal::StoppingNode, store::Policy};
-use tokio::time::timeout;
 
 use super::*;
 
@@ -23,125 +22,100 @@ enum Layout {
 /// Starts a node in each of `zones`, and writes more than they can hold. The last writes are those of [`keys`].
 async fn start_full(layout: Layout, zones: &[&str]) -> Cluster {
     let is_unsharded = layout == Layout::Unsharded;
-    let open = |node: &Node| {
-        let config = GroupConfig { capacity_bytes: CAPACITY, ..GroupConfig::default() };
-        let settings = GroupConfig { keeps_copies: true, is_unsharded, ..config };
-        node.open_group("g", settings, None)
-    };
-    let member = |(name, zone): (String, &&str)| Member { zone: (*zone).into(), ..Member::new(&*name, &*name) };
-    let listed = names(zones.len()).into_iter().zip(zones).map(member);
-    let cluster = start_with(Members::new(listed).unwrap(), open).await;
+    let cluster = start(in_zones(zones).config(&GroupConfig { is_unsharded, ..copied_within(CAPACITY) })).await;
     let value = "x".repeat(VALUE_LEN);
-    for number in 0..zones.len() * CAPACITY as usize / VALUE_LEN * 3 / 4 {
-        cluster.put(0, &format!("old{number}"), &value).await.unwrap();
-    }
-    cluster.put_all(0, "recent").await;
+    let count = zones.len() * CAPACITY as usize / VALUE_LEN * 3 / 4;
+    put_steadily(&cluster, 0, (0..count).map(|number| (format!("old{number}"), &*value))).await;
+    put_all(&cluster, 0, "recent").await;
     sleep(RESIZE_TIME).await;
     cluster
 }
 
-impl Cluster {
-    fn owned_values(&self, indexes: &[usize]) -> u64 {
-        indexes.iter().map(|index| self.groups[*index].store_stats().main.items).sum()
-    }
+fn used_bytes(cluster: &Cluster, index: usize) -> u64 {
+    cluster.groups[index].store_stats().bytes() + copy_stats(cluster, index).held_bytes
+}
 
-    fn used_bytes(&self, index: usize) -> u64 {
-        self.groups[index].store_stats().bytes() + self.copies(index).held_bytes
-    }
+/// Returns the node that has the values of an unsharded group, and the two others.
+fn owner_and_others(cluster: &Cluster) -> (usize, [usize; 2]) {
+    let owner = (0..3).max_by_key(|index| owned_values(cluster, [*index])).unwrap();
+    (owner, [(owner + 1) % 3, (owner + 2) % 3])
+}
 
-    fn fullest_owner(&self) -> usize {
-        (0..self.nodes.len()).max_by_key(|index| self.owned_values(&[*index])).unwrap()
-    }
+async fn drain_fully(cluster: &Cluster, index: usize) {
+    announce_state(cluster, index, MemberState::Draining);
+    cluster.nodes[index].handed_over().await;
+    timeout(DRAIN_TIME, StoppingNode::new(&cluster.nodes[index]).wait_for_copies()).await.unwrap();
+}
 
-    fn all_but(&self, excluded: usize) -> Vec<usize> {
-        (0..self.nodes.len()).filter(|index| *index != excluded).collect()
+/// Asserts that the nodes have the recent values and exactly one copy of each value, in about their capacity.
+async fn assert_protected(cluster: &Cluster, indexes: &[usize]) {
+    sleep(RESIZE_TIME).await;
+    for &index in indexes {
+        let stats = copy_stats(cluster, index);
+        assert_eq!((stats.slots_without_copy, stats.lost_slots), (0, 0), "n{index}");
+        assert!(used_bytes(cluster, index) <= CAPACITY + CAPACITY / 16, "n{index}: {}", used_bytes(cluster, index));
     }
-
-    /// Changes one member's state, and keeps the zones.
-    fn announce_state(&self, index: usize, state: MemberState) {
-        let mut listed: Vec<_> = self.nodes[index].view().members().iter().cloned().collect();
-        listed[index].state = state;
-        self.change_all_views(&Members::new(listed).unwrap());
-    }
-
-    async fn drain_fully(&self, index: usize) {
-        self.announce_state(index, MemberState::Draining);
-        self.nodes[index].handed_over().await;
-        timeout(DRAIN_TIME, StoppingNode::new(&self.nodes[index]).wait_for_copies()).await.unwrap();
-    }
-
-    /// Asserts that the nodes have the recent values and exactly one copy of each value, in about their capacity.
-    async fn assert_protected(&self, indexes: &[usize]) {
-        sleep(RESIZE_TIME).await;
-        for &index in indexes {
-            let stats = self.copies(index);
-            assert_eq!((stats.slots_without_copy, stats.lost_slots), (0, 0), "n{index}");
-            assert!(self.used_bytes(index) <= CAPACITY + CAPACITY / 16, "n{index}: {}", self.used_bytes(index));
-        }
-        let held: u64 = indexes.iter().map(|index| self.copies(*index).held_values).sum();
-        assert_eq!(held, self.owned_values(indexes));
-        self.assert_all(indexes[0], "recent").await;
-    }
+    assert_eq!(held_values(cluster, indexes.to_vec()), owned_values(cluster, indexes.to_vec()));
+    assert_all(cluster, indexes[0], "recent").await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn full_unsharded_group_keeps_every_value_through_a_deploy_and_a_crash() {
     let cluster = start_full(Layout::Unsharded, &["", "", ""]).await;
     let all = [0, 1, 2];
-    let owner = cluster.fullest_owner();
+    let (owner, survivors) = owner_and_others(&cluster);
     assert!(cluster.groups[owner].store_stats().main.evictions.capacity > 0);
-    cluster.assert_protected(&all).await;
-    let count = cluster.owned_values(&all);
+    assert_protected(&cluster, &all).await;
+    let count = owned_values(&cluster, all);
     for index in all {
-        cluster.drain_fully(index).await;
-        cluster.announce_state(index, MemberState::Serving);
-        cluster.assert_protected(&all).await;
-        assert_eq!(cluster.owned_values(&all), count, "after n{index}");
+        drain_fully(&cluster, index).await;
+        announce_state(&cluster, index, MemberState::Serving);
+        assert_protected(&cluster, &all).await;
+        assert_eq!(owned_values(&cluster, all), count, "after n{index}");
     }
-    let survivors = cluster.all_but(owner);
-    cluster.crash(owner);
-    cluster.remove(owner, &survivors);
-    cluster.wait_for_copies(survivors.clone()).await;
-    cluster.assert_protected(&survivors).await;
-    assert_eq!(cluster.owned_values(&survivors), count);
+    crash_and_unlist(&cluster, owner);
+    sleep(TAKEOVER_TIME).await;
+    wait_for_copies(&cluster, survivors).await;
+    assert_protected(&cluster, &survivors).await;
+    assert_eq!(owned_values(&cluster, survivors), count);
 }
 
 #[tokio::test(start_paused = true)]
 async fn incomplete_copy_on_the_next_owner_takes_no_room_from_the_arriving_values() {
     let cluster = start_full(Layout::Unsharded, &["", "", ""]).await;
-    let owner = cluster.fullest_owner();
-    let count = cluster.owned_values(&[owner]);
-    let heir = (0..3).find(|index| cluster.copies(*index).held_values > 0).unwrap();
+    let (owner, others) = owner_and_others(&cluster);
+    let count = owned_values(&cluster, [owner]);
+    let heir = (0..3).find(|index| copy_stats(&cluster, *index).held_values > 0).unwrap();
     for capacity_bytes in [CAPACITY * 3 / 4, CAPACITY] {
         cluster.groups[heir].set_config(GroupConfig { capacity_bytes, ..GroupConfig::default() }).unwrap();
         sleep(Duration::from_millis(600)).await;
     }
-    assert!(cluster.copies(owner).slots_without_copy > 0);
-    cluster.withhold(owner, |_| false).stall(200, fastrand::Rng::with_seed(1));
-    cluster.drain_fully(owner).await;
-    cluster.assert_protected(&cluster.all_but(owner)).await;
-    assert_eq!(cluster.owned_values(&[heir]), count);
+    assert!(copy_stats(&cluster, owner).slots_without_copy > 0);
+    cluster.filter(owner).stall(200, fastrand::Rng::with_seed(1));
+    drain_fully(&cluster, owner).await;
+    assert_protected(&cluster, &others).await;
+    assert_eq!(owned_values(&cluster, [heir]), count);
 }
 
 #[tokio::test(start_paused = true)]
 async fn full_sharded_group_evicts_only_what_the_remaining_nodes_cannot_hold() {
     for is_crash in [false, true] {
         let cluster = start_full(Layout::Sharded, &["", "", ""]).await;
-        cluster.assert_protected(&[0, 1, 2]).await;
+        assert_protected(&cluster, &[0, 1, 2]).await;
         if is_crash {
-            cluster.crash(0);
-            cluster.remove(0, &[1, 2]);
-            cluster.wait_for_copies(1..3).await;
+            crash_and_unlist(&cluster, 0);
+            sleep(TAKEOVER_TIME).await;
+            wait_for_copies(&cluster, 1..3).await;
         } else {
-            cluster.drain_fully(0).await;
+            drain_fully(&cluster, 0).await;
         }
-        cluster.assert_protected(&[1, 2]).await;
-        assert!(cluster.used_bytes(1) > CAPACITY * 15 / 16, "{}, crash: {is_crash}", cluster.used_bytes(1));
+        assert_protected(&cluster, &[1, 2]).await;
+        assert!(used_bytes(&cluster, 1) > CAPACITY * 15 / 16, "{}, crash: {is_crash}", used_bytes(&cluster, 1));
         if !is_crash {
-            let count = cluster.owned_values(&[1, 2]);
-            cluster.announce_state(0, MemberState::Serving);
-            cluster.assert_protected(&[0, 1, 2]).await;
-            assert_eq!(cluster.owned_values(&[0, 1, 2]), count, "a join evicts nothing");
+            let count = owned_values(&cluster, [1, 2]);
+            announce_state(&cluster, 0, MemberState::Serving);
+            assert_protected(&cluster, &[0, 1, 2]).await;
+            assert_eq!(owned_values(&cluster, [0, 1, 2]), count, "a join evicts nothing");
         }
     }
 }
@@ -149,23 +123,23 @@ async fn full_sharded_group_evicts_only_what_the_remaining_nodes_cannot_hold() {
 #[tokio::test(start_paused = true)]
 async fn owners_evict_until_a_backup_that_is_alone_in_its_zone_has_room() {
     let cluster = start_full(Layout::Sharded, &["a", "a", "b", "b"]).await;
-    cluster.assert_protected(&[0, 1, 2, 3]).await;
-    cluster.drain_fully(3).await;
+    assert_protected(&cluster, &[0, 1, 2, 3]).await;
+    drain_fully(&cluster, 3).await;
     sleep(FAILOVER_TIME).await;
-    cluster.assert_protected(&[0, 1, 2]).await;
-    assert!(cluster.used_bytes(2) > CAPACITY * 15 / 16, "{}", cluster.used_bytes(2));
+    assert_protected(&cluster, &[0, 1, 2]).await;
+    assert!(used_bytes(&cluster, 2) > CAPACITY * 15 / 16, "{}", used_bytes(&cluster, 2));
 }
 
 #[tokio::test(start_paused = true)]
 async fn values_that_are_evicted_while_their_slot_arrives_leave_its_copy() {
     let cluster = start_full(Layout::Unsharded, &["", "", ""]).await;
-    let owner = cluster.fullest_owner();
-    cluster.drain_fully(owner).await;
+    let (owner, _) = owner_and_others(&cluster);
+    drain_fully(&cluster, owner).await;
     cluster.groups[owner]
         .set_config(GroupConfig { capacity_bytes: CAPACITY * 3 / 4, ..GroupConfig::default() })
         .unwrap();
-    cluster.announce_state(owner, MemberState::Serving);
-    cluster.assert_protected(&[0, 1, 2]).await;
+    announce_state(&cluster, owner, MemberState::Serving);
+    assert_protected(&cluster, &[0, 1, 2]).await;
 }
 
 const USES: [(Policy, Option<Duration>); 3] =
@@ -174,22 +148,19 @@ const USES: [(Policy, Option<Duration>); 3] =
 /// Fills three nodes with idle values, while the oldest values, those of [`keys`], are read again and again.
 /// With `new_ttl`, each read is followed by a renewal, as for a session.
 async fn start_full_with_read_values(policy: Policy, new_ttl: Option<Duration>) -> Cluster {
-    let open =
-        |node: &Node| open_with(node, GroupConfig { capacity_bytes: CAPACITY, policy, ..GroupConfig::default() });
-    let cluster = start_with(listed(&[0, 1, 2]), open).await;
-    cluster.put_all(0, "read").await;
+    let cluster = start(with_copies(3).config(&GroupConfig { policy, ..copied_within(CAPACITY) })).await;
+    put_all(&cluster, 0, "read").await;
     let value = "x".repeat(VALUE_LEN / 4);
     for round in 0..16 {
-        for number in 0..250 {
-            cluster.put(0, &format!("idle{round}-{number}"), &value).await.unwrap();
-        }
-        for key in keys() {
+        put_steadily(&cluster, 0, (0..250).map(|number| (format!("idle{round}-{number}"), &*value))).await;
+        let read = async |key: String| {
             let owner = cluster.owner(&key);
             assert!(cluster.read(owner, &key).await.is_some(), "{key}");
             if new_ttl.is_some() {
                 cluster.groups[owner].set_ttl(&Key::new(key).unwrap(), new_ttl, TIMEOUT).await.unwrap();
             }
-        }
+        };
+        join_all(keys().map(read)).await;
     }
     sleep(RESIZE_TIME).await;
     cluster
@@ -199,10 +170,9 @@ async fn start_full_with_read_values(policy: Policy, new_ttl: Option<Duration>) 
 async fn full_sharded_group_keeps_the_read_values_of_a_crashed_node() {
     for (policy, new_ttl) in USES {
         let cluster = start_full_with_read_values(policy, new_ttl).await;
-        cluster.crash(0);
-        cluster.remove(0, &[1, 2]);
+        crash_and_unlist(&cluster, 0);
         sleep(FAILOVER_TIME).await;
-        cluster.assert_all(1, "read").await;
+        assert_all(&cluster, 1, "read").await;
     }
 }
 
@@ -210,8 +180,8 @@ async fn full_sharded_group_keeps_the_read_values_of_a_crashed_node() {
 async fn full_sharded_group_keeps_the_read_values_of_a_drained_node() {
     for (policy, new_ttl) in USES {
         let cluster = start_full_with_read_values(policy, new_ttl).await;
-        cluster.drain_fully(0).await;
+        drain_fully(&cluster, 0).await;
         sleep(FAILOVER_TIME).await;
-        cluster.assert_all(1, "read").await;
+        assert_all(&cluster, 1, "read").await;
     }
 }
