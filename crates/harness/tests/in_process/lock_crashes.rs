@@ -2,48 +2,17 @@
 
 use larder_core::{
     internal::{Refusal, WatchCall},
-    lock::Grant,
     version::HybridTime,
 };
 
 use crate::{
-    locks::{acquire, lock_of_joiner, lock_owned_by, lock_owner, renew, take},
+    copies::crash_and_unlist,
+    locks::{Taken, acquire, lock_of_joiner, lock_owned_by, lock_owner, renew, take},
     *,
 };
 
 /// Long enough for each node's watchers to hold a promise.
 const WATCH_TIME: Duration = SECOND;
-
-/// A lock whose holder neither renews nor releases it.
-struct Taken {
-    name: String,
-    grant: Grant,
-    at: Instant,
-}
-
-impl Taken {
-    async fn at(cluster: &Cluster, index: usize, name: String, ttl_secs: u32) -> Self {
-        let at = Instant::now();
-        Self { grant: take(cluster, index, &name, ttl_secs, 0).await, name, at }
-    }
-
-    async fn from_owner(cluster: &Cluster, owner: usize, ttl_secs: u32) -> Self {
-        Self::at(cluster, owner, lock_owned_by(cluster, owner), ttl_secs).await
-    }
-
-    /// Asserts that the next grant through node `index` comes so many `seconds` after this one, with a greater fence.
-    async fn assert_followed(&self, cluster: &Cluster, index: usize, seconds: Range<u64>) {
-        let next = loop {
-            if let Ok(Some(next)) = acquire(cluster, index, &self.name, 1, 0).await {
-                break next;
-            }
-            assert!(self.at.elapsed().as_secs() < seconds.end, "still refused after {:?}", self.at.elapsed());
-            sleep(Duration::from_millis(100)).await;
-        };
-        assert!(seconds.contains(&self.at.elapsed().as_secs()), "granted again after {:?}", self.at.elapsed());
-        assert!(next.fence > self.grant.fence, "the fence went back");
-    }
-}
 
 async fn watched(nodes: ClusterBuilder) -> Cluster {
     let cluster = nodes.start().await;
@@ -61,11 +30,6 @@ async fn long_running(nodes: ClusterBuilder) -> Cluster {
 /// Returns clusters with the seconds of their full wait after a crash. With a quorum, it begins at the takeover (Q2).
 fn with_full_waits(count: usize) -> [(ClusterBuilder, Range<u64>); 2] {
     [(Cluster::of(count), 62..64), (Cluster::of(count).without_quorum(), 60..62)]
-}
-
-fn crash_and_unlist(cluster: &Cluster, index: usize) {
-    cluster.crash(index);
-    cluster.unlist(index);
 }
 
 fn other_lock_owned_by(cluster: &Cluster, index: usize) -> String {

@@ -70,6 +70,37 @@ async fn release(cluster: &Cluster, index: usize, name: &str, grant: &Grant) -> 
     service(cluster, index).release(&lock_name(name), &grant.token).await
 }
 
+/// A lock whose holder neither renews nor releases it.
+pub(crate) struct Taken {
+    pub(crate) name: String,
+    pub(crate) grant: Grant,
+    pub(crate) at: Instant,
+}
+
+impl Taken {
+    pub(crate) async fn at(cluster: &Cluster, index: usize, name: String, ttl_secs: u32) -> Self {
+        let at = Instant::now();
+        Self { grant: take(cluster, index, &name, ttl_secs, 0).await, name, at }
+    }
+
+    pub(crate) async fn from_owner(cluster: &Cluster, owner: usize, ttl_secs: u32) -> Self {
+        Self::at(cluster, owner, lock_owned_by(cluster, owner), ttl_secs).await
+    }
+
+    /// Asserts that the next grant through node `index` comes so many `seconds` after this one, with a greater fence.
+    pub(crate) async fn assert_followed(&self, cluster: &Cluster, index: usize, seconds: Range<u64>) {
+        let next = loop {
+            if let Ok(Some(next)) = acquire(cluster, index, &self.name, 1, 0).await {
+                break next;
+            }
+            assert!(self.at.elapsed().as_secs() < seconds.end, "still refused after {:?}", self.at.elapsed());
+            sleep(Duration::from_millis(100)).await;
+        };
+        assert!(seconds.contains(&self.at.elapsed().as_secs()), "granted again after {:?}", self.at.elapsed());
+        assert!(next.fence > self.grant.fence, "the fence went back");
+    }
+}
+
 /// Gives each client of the contract suite the service of the next node.
 struct ServicesInTurn {
     cluster: Cluster,
@@ -138,9 +169,7 @@ async fn no_contender_starves_under_heavy_contention() {
 #[tokio::test(start_paused = true)]
 async fn dead_owners_locks_are_granted_only_after_the_quiet_period() {
     let cluster = Cluster::of(3).start().await;
-    let name = lock_owned_by(&cluster, 0);
-    let first = take(&cluster, 1, &name, 60, 0).await;
-    let sent = Instant::now();
+    let Taken { name, grant: first, at: sent } = Taken::at(&cluster, 1, lock_owned_by(&cluster, 0), 60).await;
     cluster.power_off(0);
     sleep(3 * SECOND).await;
     cluster.set_views(&[1, 2], &[1, 2]);
@@ -153,7 +182,7 @@ async fn dead_owners_locks_are_granted_only_after_the_quiet_period() {
     sleep(20 * SECOND).await;
     let second = take(&cluster, 2, &name, 10, 60).await;
     assert!(second.fence > first.fence);
-    assert!(sent.elapsed() >= Duration::from_secs(60), "the first was within its ttl: {:?}", sent.elapsed());
+    assert!(sent.elapsed() >= 60 * SECOND, "the first was within its ttl: {:?}", sent.elapsed());
     assert!(sent.elapsed() < QUIET_PERIOD + 5 * SECOND, "{:?}", sent.elapsed());
     assert!(!renew(&cluster, 1, &name, &first).await.unwrap());
     assert!(release(&cluster, 2, &name, &second).await.unwrap());
@@ -165,15 +194,13 @@ async fn lock_moves_with_its_slot_on_join_and_drain() {
     let cluster = Cluster::of(3).joining(2).start().await;
     let name = lock_of_joiner(&cluster);
     let first = take(&cluster, 0, &name, 10, 0).await;
-    let draining = [(2, MemberState::Draining)];
-    for changes in [&[][..], &draining[..]] {
+    for changes in [&[][..], &[(2, MemberState::Draining)]] {
         cluster.set_states(changes);
         assert!(renew(&cluster, 0, &name, &first).await.unwrap(), "{changes:?}");
         assert_eq!(acquire(&cluster, 1, &name, 10, 0).await.unwrap(), None, "{changes:?}");
         cluster.wait_until_settled().await;
-        let has_locks = |index: &usize| !cluster.nodes[*index].kept_locks().is_empty();
         let owner = lock_owner(&cluster, &name);
-        assert!(has_locks(&owner) && (owner == 2) == changes.is_empty());
+        assert_eq!(owner == 2, changes.is_empty());
         let managed = cluster.nodes[owner].kept_locks();
         assert_eq!((&managed[0].name, managed[0].fence, &*managed[0].holder), (&lock_name(&name), first.fence, "n0"));
     }
@@ -251,31 +278,25 @@ async fn startup_quiet_period_is_the_longest_that_any_node_declares() {
     assert!(after >= QUIET_PERIOD, "one node declared nothing");
 }
 
-/// Takes a lock for 60 s. Returns its grant, and when that arrived.
-async fn hold(cluster: &Cluster, index: usize, name: &str) -> (Grant, Instant) {
-    (take(cluster, index, name, 60, 0).await, Instant::now())
-}
-
 /// Asserts that the lock is not granted again while the `first` grant may still be valid.
-async fn assert_no_second_holder(cluster: &Cluster, name: &str, (first, granted): (Grant, Instant)) {
+async fn assert_no_second_holder(cluster: &Cluster, first: &Taken) {
     let next = loop {
-        match acquire(cluster, 0, name, 10, 60).await {
+        match acquire(cluster, 0, &first.name, 10, 60).await {
             Ok(Some(next)) => break next,
             Ok(None) | Err(_) => sleep(SECOND).await,
         }
     };
-    assert!(granted.elapsed() >= QUIET_PERIOD && next.fence > first.fence, "{:?}", granted.elapsed());
+    assert!(first.at.elapsed() >= QUIET_PERIOD && next.fence > first.grant.fence, "{:?}", first.at.elapsed());
 }
 
 /// Peers do not know which locks a departed node granted, so the shortened startup wait does not apply.
 #[tokio::test(start_paused = true)]
 async fn new_cluster_waits_out_a_departed_members_locks() {
     let cluster = declaring([Some(0); 3]).start().await;
-    let name = lock_owned_by(&cluster, 2);
-    let first = hold(&cluster, 2, &name).await;
+    let first = Taken::from_owner(&cluster, 2, 60).await;
     cluster.power_off(2);
     cluster.set_views(&[0, 1], &[0, 1]);
-    assert_no_second_holder(&cluster, &name, first).await;
+    assert_no_second_holder(&cluster, &first).await;
 }
 
 /// Each of the first two nodes takes the other for an earlier owner of its slots, and the third is not declared new.
@@ -300,37 +321,35 @@ async fn node_added_to_a_static_list_waits_out_the_locks_of_a_silent_member() {
     let name = lock_owned_by(&cluster, 0);
     cluster.block(0);
     cluster.resume_tasks(1);
-    let first = (take(&cluster, 1, &name, 60, 5).await, Instant::now());
+    let first = Taken { grant: take(&cluster, 1, &name, 60, 5).await, name, at: Instant::now() };
     cluster.set_views(&[1], &[0, 1]);
     cluster.withhold(1, |call| matches!(call, ControlCall::Claim(_)));
     cluster.reconnect(0);
     cluster.resume_tasks(0);
-    assert_no_second_holder(&cluster, &name, first).await;
+    assert_no_second_holder(&cluster, &first).await;
 }
 
 /// A static member list does not show the restart, and the node may have come back with an empty disk.
 #[tokio::test(start_paused = true)]
 async fn restarted_member_waits_out_its_locks_even_if_it_declares_none() {
     let mut cluster = declaring([Some(0); 3]).start().await;
-    let name = lock_owned_by(&cluster, 2);
-    let first = hold(&cluster, 0, &name).await;
+    let first = Taken::at(&cluster, 0, lock_owned_by(&cluster, 2), 60).await;
     cluster.restart(2, &listed(&[0, 1, 2]));
-    assert_no_second_holder(&cluster, &name, first).await;
+    assert_no_second_holder(&cluster, &first).await;
 }
 
 /// The successor's quiet period began long before the removed owner granted the lock.
 #[tokio::test(start_paused = true)]
 async fn removed_owner_waits_out_its_own_lock_when_it_is_listed_again() {
     let cluster = Cluster::of(2).without_quorum().start().await;
-    let name = lock_owned_by(&cluster, 0);
     let claims = cluster.withhold(0, |call| matches!(call, ControlCall::Claim(_)));
     cluster.set_views(&[1], &[1]);
     sleep(QUIET_PERIOD / 2).await;
-    let first = hold(&cluster, 0, &name).await;
+    let first = Taken::from_owner(&cluster, 0, 60).await;
     cluster.set_views(&[0], &[1]);
     claims.disable();
     cluster.set_views(&[0, 1], &[0, 1]);
-    assert_no_second_holder(&cluster, &name, first).await;
+    assert_no_second_holder(&cluster, &first).await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -351,22 +370,21 @@ async fn successor_waits_out_a_lock_that_was_released_to_its_delayed_claim() {
 #[tokio::test(start_paused = true)]
 async fn first_start_does_not_excuse_the_wait_after_a_view_without_an_owner() {
     let cluster = Cluster::of(1).start().await;
-    let first = hold(&cluster, 0, "lock").await;
+    let first = Taken::at(&cluster, 0, "lock".into(), 60).await;
     cluster.set_views(&[0], &[]);
     cluster.set_views(&[0], &[0]);
-    assert_no_second_holder(&cluster, "lock", first).await;
+    assert_no_second_holder(&cluster, &first).await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn first_start_does_not_excuse_the_wait_when_the_claimer_of_a_slot_is_removed() {
     let cluster = Cluster::of(2).without_quorum().start().await;
-    let name = lock_owned_by(&cluster, 0);
-    let first = hold(&cluster, 0, &name).await;
+    let first = Taken::from_owner(&cluster, 0, 60).await;
     cluster.set_views(&[1], &[1]);
     sleep(Duration::from_millis(50)).await;
     cluster.block(1);
     cluster.set_views(&[0], &[0]);
-    assert_no_second_holder(&cluster, &name, first).await;
+    assert_no_second_holder(&cluster, &first).await;
 }
 
 fn is_confirmation(call: &ControlCall) -> bool {
@@ -380,10 +398,9 @@ async fn a_claimer_that_restarts_after_a_lost_confirmation_waits_for_its_locks()
     let mut cluster = Cluster::of(2).discovery(Discovery::Static).joining(1).start().await;
     cluster.withhold(0, is_confirmation);
     cluster.set_views(&[0, 1], &[0, 1]);
-    let name = lock_owned_by(&cluster, 1);
-    let first = hold(&cluster, 1, &name).await;
+    let first = Taken::from_owner(&cluster, 1, 60).await;
     cluster.restart(1, &cluster.members_with(&[]));
-    assert_no_second_holder(&cluster, &name, first).await;
+    assert_no_second_holder(&cluster, &first).await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -394,11 +411,11 @@ async fn a_late_confirmation_drops_no_lock_that_was_granted_since() {
     let name = lock_owned_by(&cluster, 1);
     sleep(SECOND).await;
     cluster.set_states(&[(1, MemberState::Joining)]);
-    let first = hold(&cluster, 0, &name).await;
+    let first = Taken::at(&cluster, 0, name, 60).await;
     cluster.set_views(&[0], &[0, 1]);
     unconfirmed.deliver().await;
     cluster.set_views(&[1], &[0, 1]);
-    assert_no_second_holder(&cluster, &name, first).await;
+    assert_no_second_holder(&cluster, &first).await;
 }
 
 /// The restart is so quick that the owner never finds the other node unreachable.
@@ -406,9 +423,9 @@ async fn a_late_confirmation_drops_no_lock_that_was_granted_since() {
 async fn a_slot_that_is_claimed_back_from_a_restarted_node_waits_for_its_locks() {
     let mut cluster = Cluster::of(2).discovery(Discovery::Static).joining(1).start().await;
     serve_only(&cluster, &[1], 2, 1);
-    let first = hold(&cluster, 1, "lock").await;
+    let first = Taken::at(&cluster, 1, "lock".into(), 60).await;
     cluster.restart(1, &cluster.members_with(&[(1, MemberState::Joining)]));
-    assert_no_second_holder(&cluster, "lock", first).await;
+    assert_no_second_holder(&cluster, &first).await;
 }
 
 /// Lets n1 replace the paused n2 and grant a lock, while n0 keeps trying to claim the slot back. Then n2 returns, and

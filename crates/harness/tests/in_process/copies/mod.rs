@@ -110,7 +110,7 @@ async fn wait_for_copies(cluster: &Cluster, indexes: impl IntoIterator<Item = us
     wait_until(FAILOVER_TIME, || indexes.clone().into_iter().all(has_copies)).await;
 }
 
-fn crash_and_unlist(cluster: &Cluster, index: usize) {
+pub(crate) fn crash_and_unlist(cluster: &Cluster, index: usize) {
     cluster.crash(index);
     cluster.unlist(index);
 }
@@ -505,9 +505,8 @@ async fn full_group_evicts_its_oldest_values_after_a_crash() {
 
 async fn check_eviction_after_a_crash(zones: &[&str]) {
     let cluster = start(in_zones(zones).config(&copied_within(16 << 20))).await;
-    let session = "x".repeat(10_000);
-    let report = "x".repeat(600_000);
-    let value = |number: usize| if number.is_multiple_of(200) { &*report } else { &*session };
+    let text = "x".repeat(600_000);
+    let value = |number: usize| if number.is_multiple_of(200) { &text[..] } else { &text[..10_000] };
     put_steadily(&cluster, 1, (0..4_000).map(|number| (format!("old{number}"), value(number)))).await;
     let locks = || (0..600).map(|number| format!("lock{number}"));
     put_steadily(&cluster, 1, locks().map(|lock| (lock, "held"))).await;
