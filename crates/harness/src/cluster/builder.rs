@@ -83,7 +83,7 @@ impl ClusterBuilder {
             consent_logs: 0,
             min_members: count / 2 + 1,
             has_claims: true,
-            disabled_rule: std::env::var("WITHOUT").ok(),
+            disabled_rule: std::env::var("LARDER_RULE_OFF").ok(),
             discovery: Discovery::Gossip,
             zones: Vec::new(),
             states: Vec::new(),

@@ -44,11 +44,11 @@ pub struct SimulatedConnection {
     pub is_reachable: bool,
 }
 
-type Connect = dyn Fn(&str, ByteStream) -> SimulatedConnection + Send + Sync;
+type OpenSimulated = dyn Fn(&str, ByteStream) -> SimulatedConnection + Send + Sync;
 
 /// Opens the connections of one node.
 #[derive(Clone)]
-pub struct SimulatedDialer(Arc<Connect>);
+pub struct SimulatedDialer(Arc<OpenSimulated>);
 
 impl SimulatedDialer {
     /// `connect` takes an address and the requests.

@@ -106,8 +106,10 @@ fn slow_link(bytes_per_second: usize, value_len: usize) -> (Arc<dyn PeerClient>,
         throttled(responses, bytes_per_second, faults.clone())
     };
     simulation::ignore_transit();
-    let dialer =
-        SimulatedDialer::new(move |_, requests| SimulatedConnection { responses: connect(requests), is_reachable: true });
+    let dialer = SimulatedDialer::new(move |_, requests| SimulatedConnection {
+        responses: connect(requests),
+        is_reachable: true,
+    });
     (transport().simulated(dialer).link(&Member::new("b", "b:1")).unwrap(), switches)
 }
 
