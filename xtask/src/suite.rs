@@ -82,6 +82,9 @@ impl SetApart {
         let (mut found, mut build) = (Self::default(), cargo(["test", "--no-run"]));
         for binary in build_executables(build.args(WORKSPACE).args(targets), |built| built.profile.test)? {
             for test in ignored_tests(&binary.executable)? {
+                if binary.target.name == IN_PROCESS && !test.reason.starts_with("run by ") {
+                    return Err(format!("{} can need nothing: its binary runs in the background.", test.name).into());
+                }
                 match test.treatment(level, without)? {
                     Treatment::Run => {}
                     Treatment::RunWhileIdle => found.while_idle.push(test.name),
@@ -126,7 +129,7 @@ impl TestPlan {
     pub(crate) fn build(level: Level, without: &SkipList) -> TaskResult<Self> {
         let set_apart = SetApart::find(&[], level, without)?;
         assert!(!set_apart.while_idle.is_empty(), "an empty list of names would select every test");
-        if !succeeds("cargo nextest --version") {
+        if !has_nextest() {
             println!("With cargo-nextest installed, more tests run at a time.");
             return Ok(Self { set_apart, reuse_build: None });
         }
@@ -161,7 +164,15 @@ impl TestPlan {
 
 /// Runs the clusters in one process. Their time is paused, so they pass however little CPU time they get.
 pub(crate) fn run_in_process() -> TaskResult {
-    run(cargo(["test", "--test", IN_PROCESS]).args(WORKSPACE).args(["--", "--quiet"]))
+    if !has_nextest() {
+        println!("Without cargo-nextest, they run with the other tests.");
+        return Ok(());
+    }
+    run(cargo(["nextest", "run", "--profile", "background", "--test", IN_PROCESS]).args(WORKSPACE))
+}
+
+fn has_nextest() -> bool {
+    succeeds("cargo nextest --version")
 }
 
 /// Saves what nextest has to know of the build, and returns the options that pass it. Otherwise nextest would ask cargo,

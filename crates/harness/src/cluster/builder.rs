@@ -164,7 +164,7 @@ impl ClusterBuilder {
         Self { has_claims: false, ..self.without_quorum() }
     }
 
-    /// Switches off a rule of the protocol, to show that it is needed. The environment variable `WITHOUT` does the same.
+    /// Switches off a rule of the protocol, to show that it is needed. `LARDER_RULE_OFF` does that for any test.
     pub fn without_rule(self, rule: &str) -> Self {
         assert!(larder_core::simulation::rules().any(|name| name == rule), "there is no rule {rule}");
         Self { disabled_rule: Some(rule.to_owned()), ..self }

@@ -284,6 +284,20 @@ async fn member_of_a_static_list_gets_its_values_back_when_it_restarts() {
     }
 }
 
+/// Its peers reach the new run before it has told them that it is new.
+#[tokio::test(start_paused = true)]
+async fn member_of_a_static_list_gets_its_values_back_if_its_own_connections_return_last() {
+    let mut cluster = start_filled(with_copies(3).discovery(Discovery::Static)).await;
+    cluster.power_off(0);
+    sleep(40 * SECOND).await;
+    cluster.restart(0, &listed(&[0, 1, 2]));
+    (1..3).for_each(|peer| cluster.network.end(peer, 0, LinkFault::NoRoute));
+    sleep(2 * SECOND).await;
+    cluster.reconnect(0);
+    sleep(TIMEOUT).await;
+    assert_all(&cluster, 0, "old").await;
+}
+
 /// Nodes 0 and 1 lose their values while node 2 is silent.
 async fn restart_two_beside_a_silent_member() -> Cluster {
     let mut cluster = start_filled(with_copies(3)).await;

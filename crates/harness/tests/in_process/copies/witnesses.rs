@@ -212,7 +212,6 @@ async fn fill_goes_on_from_the_returned_owner_if_its_backup_crashes() {
     let cluster = start_filled(in_zones(&["a", "b", "b", "a", "c"])).await;
     // Node 0 is in the zone of node 3, so it has to fetch the slots that it takes over.
     let fetched = Vec::from_iter(keys().filter(|key| cluster.roles(key)[..2] == [3, 0]));
-    cluster.form_side(&[3]);
     cluster.form_side(&[0, 1, 2, 4]);
     cluster.withhold_from(0, 4, is_fetch);
     sleep(TAKEOVER_TIME).await;

@@ -43,6 +43,26 @@ async fn outage_of_all_links_moves_no_key_although_they_return_one_by_one() {
     cluster.assert_read(0..3, &key, "old").await;
 }
 
+/// Node 0 keeps its whole list, as a node does that is cut off from its registry too.
+#[tokio::test(start_paused = true)]
+async fn member_that_is_listed_again_is_not_excluded_for_the_reports_of_its_outage() {
+    let (cluster, key) = start_with_old_value(Cluster::of(3)).await;
+    cluster.cut_off(0);
+    cluster.unlist(0);
+    sleep(EXCLUSION_TIME).await;
+    cluster.put(1, &key, "new").await.unwrap();
+
+    // Its peers reach it before its own connections are back, so they are sure to hear its reports.
+    (1..3).for_each(|peer| cluster.network.end(peer, 0, LinkFault::NoRoute));
+    cluster.set_views(&[1, 2], &[0, 1, 2]);
+    let changes = view_changes(&cluster);
+    sleep(SECOND).await;
+    cluster.reconnect(0);
+    sleep(EXCLUSION_TIME).await;
+    assert_eq!(view_changes(&cluster), changes);
+    cluster.assert_read(0..3, &key, "new").await;
+}
+
 #[tokio::test(start_paused = true)]
 async fn member_that_accepts_connections_but_is_too_busy_to_answer_stays() {
     let (cluster, _) = start_with_old_value(Cluster::of(3)).await;
