@@ -49,6 +49,8 @@ pub(crate) struct Exclusions {
 
 struct WatchedPeer {
     link: Arc<Peer>,
+    /// When the membership began to list it, or listed it again.
+    listed_at: Instant,
     /// When it last answered, or was first listed.
     answered_at: Instant,
     /// Why this node can't connect to it, and when that was last found.
@@ -61,7 +63,7 @@ struct WatchedPeer {
 
 impl WatchedPeer {
     fn new(link: Arc<Peer>, now: Instant) -> Self {
-        Self { link, answered_at: now, failure: None, vouched: None, needs_quorum: false }
+        Self { link, listed_at: now, answered_at: now, failure: None, vouched: None, needs_quorum: false }
     }
 
     fn reason(&self) -> &str {
@@ -153,8 +155,7 @@ impl Exclusions {
             let patience = PATIENCE_MIN.max(membership.failure_timeout() + PATIENCE_MARGIN);
             let listed = lists.borrow().clone();
             self.observe(&listed, patience, now);
-            // When an outage of all links ends, the first nodes to meet must give the others time to return.
-            self.judge(&listed, lacked_quorum_at + patience <= now, now);
+            self.judge(&listed, lacked_quorum_at, patience, now);
             join(self.ask_excluded(now + REVIEW_INTERVAL), sleep_until(now + REVIEW_INTERVAL)).await;
         }
     }
@@ -194,7 +195,7 @@ impl Exclusions {
         }
     }
 
-    fn judge(&self, listed: &Members, has_steady_quorum: bool, now: Instant) {
+    fn judge(&self, listed: &Members, lacked_quorum_at: Instant, patience: Duration, now: Instant) {
         let cluster = &self.node.cluster;
         let mut peers = self.peers.lock();
         let Some(peers) = peers.as_mut() else { return };
@@ -214,8 +215,11 @@ impl Exclusions {
         for member in listed.iter() {
             let run = run_of(member);
             let Some(peer) = peers.get_mut(&run) else { continue };
+            // When an outage of all links ends, the first nodes to meet must give the others time to return. A member
+            // that is listed again needs that time too, because its first reports still describe its outage.
+            let has_had_time = lacked_quorum_at.max(peer.listed_at) + patience <= now;
             // A draining member closes its port before it leaves.
-            let may_exclude = has_steady_quorum && member.state != MemberState::Draining;
+            let may_exclude = has_had_time && member.state != MemberState::Draining;
             let is_unusable =
                 reports.stays_excluded(&run, &excluded) || (may_exclude && reports.is_cut_off(&run, &excluded));
             let is_excluded = do_all_report && is_unusable;
