@@ -614,10 +614,13 @@ async fn miss_asks_a_previous_owner_that_is_not_listed_again_yet() {
 async fn read_from_a_previous_owner_does_not_wait_for_its_view() {
     let cluster = Cluster::of(2).joining(1).loading().start().await;
     get_all(&cluster, &[0]).await;
-    let key = placement_among(2).key_owned_by(1);
+    let [staying_key, moving_key] = [0, 1].map(|owner| placement_among(2).key_owned_by(owner));
     cluster.filter(0).hold_pages();
     cluster.pause_tasks(0);
     cluster.set_views(&[1], &[0, 1]);
-    timeout(SECOND / 10, cluster.get(1, &key)).await.expect("the get waits for no refresh").unwrap();
+    let waiting = cluster.spawn_get(1, &staying_key);
+    run_ready_tasks().await;
+    timeout(SECOND / 10, cluster.get(1, &moving_key)).await.expect("the get waits for no refresh").unwrap();
+    assert!(!waiting.is_finished());
     assert_eq!(cluster.origin.requests(), KEYS);
 }
