@@ -484,19 +484,7 @@ impl LocalBackup {
                 copy.is_partial = true;
             }
         }
-        let mut useless = SlotSet::default();
-        for copy in &state.ledger.held {
-            let unused_for = now.since(copy.used_at);
-            if unused_for > USELESS_COPY_TIME / 2 && copy.stage.takes_updates() {
-                self.probe_owner(copy);
-            }
-            if unused_for > USELESS_COPY_TIME && !self.may_be_restored(&state, copy) {
-                useless.insert_all(&copy.slots);
-            }
-        }
-        if !useless.is_empty() {
-            state.ledger.drop_where(&useless, |_| true);
-        }
+        self.drop_useless_copies(&mut state, now);
         let has_outdated = !state.ledger.outdated.is_empty();
         drop(state);
         self.resume_moving();
@@ -508,6 +496,31 @@ impl LocalBackup {
                 this.purge_outdated();
                 this.stores.resize();
             });
+        }
+    }
+
+    /// A copy counts as abandoned only after its owner has been seen running for a while. The time of an outage or of a
+    /// pause does not count: a restarted owner answers before this node knows that it is another run.
+    fn drop_useless_copies(&self, state: &mut BackupState, now: Moment) {
+        let mut useless = SlotSet::default();
+        for index in 0..state.ledger.held.len() {
+            let copy = &state.ledger.held[index];
+            let unused_for = now.since(copy.used_at);
+            if unused_for <= USELESS_COPY_TIME / 2 {
+                continue;
+            }
+            let takes_updates = copy.stage.takes_updates();
+            let may_be_restored = self.may_be_restored(state, copy);
+            if takes_updates && (may_be_restored || state.trust.has_paused_since(copy.used_at)) {
+                state.ledger.held[index].used_at = now;
+            } else if unused_for > USELESS_COPY_TIME && !may_be_restored {
+                useless.insert_all(&copy.slots);
+            } else if takes_updates {
+                self.probe_owner(copy);
+            }
+        }
+        if !useless.is_empty() {
+            state.ledger.drop_where(&useless, |_| true);
         }
     }
 

@@ -61,6 +61,10 @@ impl CopyTrust {
         self.seen_at = self.seen_at.max(now);
     }
 
+    pub(in crate::group::copies) fn has_paused_since(&self, time: Moment) -> bool {
+        self.stalled_at.is_some_and(|stalled_at| stalled_at > time)
+    }
+
     pub(in crate::group::copies) fn retire(&mut self, run: NodeRun) {
         if !self.retired.contains(&run) {
             self.retired.push_front(run);
