@@ -6,6 +6,7 @@
 #![cfg(not(miri))]
 #![allow(unsafe_code, dead_code, reason = "includes unsafe modules and uses only part of them")]
 #![expect(clippy::arc_with_non_send_sync, reason = "loom runs all threads on one OS thread")]
+#![expect(clippy::unwrap_used, reason = "test helpers fail the test by panicking")]
 
 #[path = "../src/store/hash.rs"]
 mod hash;

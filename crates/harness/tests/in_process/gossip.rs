@@ -1,5 +1,7 @@
 //! Joins and drains of which each node hears late, and in its own seeded order.
 
+#![expect(clippy::disallowed_methods, reason = "`start` seeds the generator of the test's one thread")]
+
 use crate::*;
 
 /// The most that an announcement takes to reach an idle node, in milliseconds.

@@ -37,7 +37,7 @@ async fn nodes_starting_together_agree_on_one_owner_until_views_converge() {
             cluster.assert_read(0..3, key, "early").await;
         }
         cluster.set_states(&[]);
-        let last_value = |number: usize| if number % 3 == 0 { "early" } else { "late" };
+        let last_value = |number: usize| if number.is_multiple_of(3) { "early" } else { "late" };
         for (number, key) in keys.iter().enumerate() {
             if last_value(number) == "late" {
                 cluster.put(number % 3, key, "late").await.unwrap();

@@ -44,7 +44,7 @@ async fn count_losses(seed: u64, absent_count: usize, change: impl AsyncFn(&Clus
         node.open_group(NO_ORIGIN_GROUP, GroupConfig::default(), None)?;
         node.open_group_through(WRITE_THROUGH_GROUP, GroupConfig::default(), origin.clone(), origin.clone())
     });
-    let mut cluster = gossip::start(if seed % 2 == 0 { nodes } else { nodes.without_quorum() }, seed).await;
+    let mut cluster = gossip::start(if seed.is_multiple_of(2) { nodes } else { nodes.without_quorum() }, seed).await;
     (0..absent_count).for_each(|_| gossip::add_absent_node(&mut cluster));
     let locks = || ClusterLocks::new(random_node(&cluster).clone(), || Ok(1));
     let acquire = async |name: String| {
