@@ -18,7 +18,7 @@ use super::{
 };
 use crate::network::{Network, NetworkSettings};
 
-/// How long a write-behind group waits before it flushes.
+/// The `write_delay` of a write-behind group. A fake journal ignores it, and flushes only when the test says so.
 const WRITE_DELAY: Duration = Duration::from_secs(1);
 
 /// The kind of membership that the test stands in for.
@@ -128,7 +128,8 @@ impl ClusterBuilder {
         Self { backing: Backing::ThroughTo(origin.clone(), origin), ..self }
     }
 
-    /// Lets the group load from [`Cluster::table`], and write behind. Each node gets an empty journal.
+    /// Lets the group load from [`Cluster::table`], and write behind. Each node gets an empty journal, which
+    /// only [`Cluster::flush`] flushes.
     pub fn write_behind(self) -> Self {
         let disks = (0..self.count).map(|_| FakeRecords::new()).collect();
         self.write_behind_on(disks)
@@ -166,7 +167,6 @@ impl ClusterBuilder {
 
     /// Switches off a rule of the protocol, to show that it is needed. `LARDER_RULE_OFF` does that for any test.
     pub fn without_rule(self, rule: &str) -> Self {
-        assert!(larder_core::simulation::rules().any(|name| name == rule), "there is no rule {rule}");
         Self { disabled_rule: Some(rule.to_owned()), ..self }
     }
 
@@ -233,6 +233,10 @@ impl ClusterBuilder {
     /// Starts the nodes with their [tasks paused](Cluster::pause_tasks), for a test of how a cluster forms.
     #[must_use]
     pub fn start_paused(mut self) -> Cluster {
+        if let Some(rule) = &self.disabled_rule {
+            let rules = Vec::from_iter(larder_core::simulation::rules());
+            assert!(rules.contains(&rule.as_str()), "the rule {rule} has no switch: choose one of {rules:?}");
+        }
         larder_core::simulation::enter(self.disabled_rule.as_deref());
         if !self.has_own_groups {
             self.open = self.usual_group();
