@@ -86,6 +86,7 @@ impl fmt::Debug for SimulatedDialer {
 
 impl GrpcTransport {
     /// Makes the transport connect through `dialer`.
+    #[doc(hidden)]
     #[must_use]
     pub fn simulated(mut self, dialer: SimulatedDialer) -> Self {
         self.dialer.simulated = Some(dialer);
