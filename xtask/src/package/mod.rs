@@ -70,7 +70,8 @@ fn cargo_into(target_dir: &Path, arguments: &[&str]) -> Command {
 }
 
 fn package(target_dir: &Path) -> Command {
-    cargo_into(target_dir, &["package", "--workspace", "--locked", "--allow-dirty"])
+    // The simulator is not published, and depends on the harness, which has no version for that reason.
+    cargo_into(target_dir, &["package", "--workspace", "--exclude=larder-sim", "--locked", "--allow-dirty"])
 }
 
 /// Replaces the directory `into` with the unpacked archives of the published crates.
