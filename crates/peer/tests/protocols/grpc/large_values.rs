@@ -18,8 +18,9 @@ use larder_peer::grpc::{
 };
 use prost::Message;
 
-/// Larger than the socket buffers between two nodes.
-const LARGE_VALUE_LEN: usize = 32 << 20;
+/// A stream's window of 8 MiB can pass during each round trip. This is larger than what passes during three, with the
+/// socket buffers.
+const LARGE_VALUE_LEN: usize = 56 << 20;
 
 fn long_value() -> Vec<u8> {
     (0..32).map(|part| vec![part; LARGE_VALUE_LEN / 32]).collect::<Vec<_>>().concat()
