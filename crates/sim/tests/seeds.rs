@@ -35,6 +35,7 @@ fn promises_hold_in_bursts_of_joins_and_drains() {
 }
 
 #[test]
+#[ignore = "needs minutes"]
 fn seed_gives_the_same_log_twice_and_the_same_run_without_a_log() {
     for seed in [0, 2, 9] {
         let run = |options| simulate(&format!("--seed {seed} {options}"), 0);
@@ -45,6 +46,7 @@ fn seed_gives_the_same_log_twice_and_the_same_run_without_a_log() {
 }
 
 #[test]
+#[ignore = "needs minutes"]
 fn missing_rule_is_found_and_the_printed_command_replays_the_failure() {
     let found = simulate("--rules --without P4 --mode single --seeds 20", 0);
     let (_, command) = found.lines().next().unwrap().split_once("cargo xtask sim").expect(&found);

@@ -17,7 +17,7 @@ use crate::cluster::{Cluster, TransportKind, name};
 async fn start(daemons: usize) -> (Origin, Vec<GoNode>, Cluster) {
     let origin = Origin::start().await;
     let mut go = Vec::from_iter((0..2).map(|_| GoNode::start(&origin.url())));
-    let settings = format!("ring = 'groupcache'\n{}", origin.group(""));
+    let settings = format!("ring = 'groupcache'\n{}opaque_keys = true", origin.group(""));
     let mut cluster = Cluster::configure_static(TransportKind::Http, &vec![""; daemons], "", &settings, None);
     let go_members = go.iter().enumerate().map(|(index, node)| (format!("go{index}"), node.url.clone()));
     let own_members = (0..daemons).map(|index| (name(index).to_string(), format!("http://{}", cluster.address(index))));

@@ -162,7 +162,7 @@ fn python(library: &str) -> Command {
 }
 
 #[tokio::test]
-#[ignore = "needs curl"]
+#[ignore = "needs curl, minutes"]
 async fn curl_gets_what_the_table_says_over_http_2() {
     let table = Table::new("http", &HTTP_REQUESTS).await;
     let curl = async |(line, _): &(String, &str)| {
