@@ -1,7 +1,7 @@
 //! Items that only Larder's own crates need. They are not offered to users, and may change in any release.
 
 pub use crate::{
-    cluster::{CONSENT_LOG_LEN_MAX, DepartureCause, FAILOVER_WAIT_DEFAULT, HeardRun, Tenure, TenureLog},
+    cluster::{CONSENT_LOG_LEN_MAX, DepartureCause, FAILOVER_WAIT_DEFAULT},
     group::{
         cache::{LocalCache, sharding::ENCLOSED_NAME_LEN_MAX},
         config::RedisDel,
@@ -17,9 +17,9 @@ pub use crate::{
         origin_calls::OriginCalls,
         parts::GroupParts,
         read::{Gathered, GetServer, ReadPath},
-        saved_values::SavedValues,
+        saved::{GroupSaving, SavingStats},
         scan::{KeyScanner, ScanReach},
-        snapshot::{FrozenGroup, SavedEntry, ThawingGroup},
+        snapshot::{FrozenGroup, ThawingGroup},
         spans::{RequestSpan, in_current_trace},
         unreadable::Substitutes,
         write::WritePath,
@@ -27,10 +27,12 @@ pub use crate::{
     identity::WALL_APART_MS_MAX,
     message::{
         AbsenceReport, AnnouncedLabel, BackupOp, BackupReply, BackupStatus, ChangePage, CopyLabel, CopyReceipt,
-        CopyStart, CopyUpdate, Coverage, EntryPage, FoundCopies, HandedCopy, HeldSlots, InvalidationTarget, KnownCopy,
-        LabelStage, LastRun, LinkReport, LockPromise, LockReport, LogPosition, MarksPage, MoveOp, MoveReply,
-        PAGE_ENTRIES_MAX, PAGE_LEN, PageRequest, PeerEntry, PendingInvalidation, RecordsPage, RunEnd, RunReport,
-        SMALL_VALUE_LEN_MAX, SaltedSource, ServedSlots, SourceId, SplitPoint, StopStatus, Testimony, WatchCall,
+        CopyStart, CopyUpdate, Coverage, EntryPage, FoundCopies, GroupRecord, HandedCopy, HeldSlots,
+        InvalidationTarget, KnownCopy, LabelStage, LastRun, LinkReport, LockPromise, LockReport, LogPosition,
+        MarksPage, MemberRecord, MoveOp, MoveReply, PAGE_ENTRIES_MAX, PAGE_LEN, PageRequest, PeerEntry,
+        PendingInvalidation, RecordedRun, RecordsPage, RunEnd, RunReport, SMALL_VALUE_LEN_MAX, SaltedSource,
+        SavedSlots, SavedView, ServedSlots, ServiceReport, SlotTimes, SourceId, SplitPoint, StopStatus, Taker,
+        Testimony, WatchCall,
     },
     node::{
         groups::{OriginWrites, sweep_expired},
@@ -42,6 +44,7 @@ pub use crate::{
         origin_scope::OriginScope,
         origin_store::Applied,
         query_feed::{CONFIRMATION_INTERVAL, FeedEvent, QueryFeed, QueryHazard, QuerySubscription},
+        saved_blocks::{SavedBlocks, SavedEntry},
         transport::LinkStatus,
     },
     store::{
@@ -50,7 +53,7 @@ pub use crate::{
         items::{ItemTree, item_at, put_item},
         section::Section,
     },
-    support::{Escaped, Halves, NodeRuntime, crc_32, crc_64, disrupts_line, is_visible},
+    support::{Escaped, Halves, NodeRuntime, crc_32, crc_64, disrupts_line, is_visible, spawn_blocking},
     transfer::copy_watch::CopyDemand,
     types::{Refusal, to_update_error},
 };

@@ -413,8 +413,7 @@ impl<'a> GroupBuilder<'a> {
     /// holds the pages of a `CacheLayer`.
     ///
     /// A single node can keep any group, and [`open`](Self::open) then blocks while it reads the saved entries. A member
-    /// of a [fixed list](crate::NodeBuilder::members) keeps only groups with neither a loader nor copies, and has to open
-    /// them within ten seconds of its start. Other nodes hand their entries over instead.
+    /// of a cluster keeps only groups without a loader, and has to open them within ten seconds of its start.
     ///
     /// After a shutdown that saves a group, all groups of the node fail with [`ErrorKind::Draining`], because the saved
     /// entries would miss their writes.
@@ -473,16 +472,11 @@ impl<'a> GroupBuilder<'a> {
         self.check_quorum_is_chosen()?;
         let restarts_warm = self.is_kept_through_restarts()?;
         let Self { node, name, .. } = self;
-        let snapshots = &node.snapshots;
         let older_origins = Vec::from_iter(self.loader.as_deref().map(older_origins::origin_identity));
-        let restore: &dyn Fn(&larder_core::Group) = &|group| snapshots.restore(group, &older_origins);
-        let restore = (restarts_warm && snapshots.has_saved(&name)).then_some(restore);
-        let group = node.core().open_group_with(&name, self.config, self.loader, self.writes, restore)?;
-        if restarts_warm {
-            snapshots.keep(&name, KeptGroup { older_origins, is_requested: self.restarts_warm.is_some() });
-        } else {
-            snapshots.forget(&name);
-        }
+        let kept = restarts_warm.then(|| KeptGroup { older_origins, is_requested: self.restarts_warm.is_some() });
+        let group = node.snapshots.open_group(node.core(), &name, kept, |prepare| {
+            node.core().open_group_with(&name, self.config, self.loader, self.writes, prepare)
+        })?;
         Ok(Group(group))
     }
 
@@ -495,12 +489,12 @@ impl<'a> GroupBuilder<'a> {
     }
 
     fn is_kept_through_restarts(&self) -> Result<bool, Error> {
-        let Self { node, name, loader, restarts_warm, copies, .. } = self;
+        let Self { node, name, loader, restarts_warm, .. } = self;
         if *restarts_warm == Some(true) && node.snapshots.lacks_dir() {
             let message = format!("group {name:?} has .warm_restart(true): give the node's builder .data_dir(...) too");
             return Err(Error::new(ErrorKind::Invalid, message));
         }
-        let is_possible = node.snapshots.can_keep_any_group() || loader.is_none() && *copies == 1;
+        let is_possible = node.snapshots.can_keep_any_group() || loader.is_none();
         Ok(is_possible && restarts_warm.unwrap_or(loader.is_none()))
     }
 }

@@ -37,7 +37,7 @@ const GROUP_LAYERS: &[&[&str]] = &[
     &["changes", "journal", "marks", "origin_calls"],
     &["moves"],
     &["copies", "insight"],
-    &["merge", "write_state"],
+    &["merge", "saved", "write_state"],
     &["healer"],
     &["admission"],
     &["hot", "issuer"],

@@ -14,7 +14,7 @@ mod peer;
 mod quorum;
 mod roll_call;
 mod runs;
-mod tenures;
+mod takers;
 pub mod view;
 mod voter;
 
@@ -51,12 +51,11 @@ pub use self::{
     member_events::MemberEvent,
     peer::{Peer, PeerStats},
     roll_call::RollCall,
-    tenures::{HeardRun, Tenure, TenureLog},
     view::{Ring, View},
 };
 use self::{
     contact::PeerContact, failover::Failover, known_members::KnownMembers, quorum::warn_of_two_quorums, runs::RunLog,
-    voter::QuorumVoter,
+    takers::TakerLog, voter::QuorumVoter,
 };
 use crate::{
     Clock, Error, ErrorKind, Member, MemberState, Members, Moment, NodeIdentity, Transport, Version,
@@ -114,8 +113,7 @@ pub(crate) struct Cluster {
     view_changes: Counter,
     known_members: KnownMembers,
     runs: RunLog,
-    /// `None` unless the members are a static list.
-    tenure_log: Mutex<Option<TenureLog>>,
+    takers: Mutex<TakerLog>,
     /// The address that this incarnation had when it was removed from the member list, if it ever was.
     former_address: Mutex<Option<Arc<str>>>,
     /// Links to non-members, by address.
@@ -170,7 +168,7 @@ impl Cluster {
             origin_scope: OriginScope::default(),
             known_members: KnownMembers::default(),
             runs: RunLog::default(),
-            tenure_log: Mutex::default(),
+            takers: Mutex::default(),
             former_address: Mutex::default(),
             non_member_links: Mutex::default(),
             contact,
@@ -253,9 +251,10 @@ impl Cluster {
 
     /// Notes the incarnation that a peer has given, if the peer is a member.
     pub(crate) fn hear_run(&self, name: &str, incarnation: u32) {
-        if let Some(peer) = self.peek_view().peer(name) {
-            self.runs.hear(peer.member(), incarnation, self.now());
-            self.note_listed_run(&peer.member().name, incarnation);
+        if let Some(peer) = self.peek_view().peer(name)
+            && self.runs.hear(peer.member(), incarnation, self.now())
+        {
+            self.note_new_run(peer.member(), incarnation);
         }
     }
 

@@ -89,11 +89,11 @@ impl Runs {
 }
 
 impl RunLog {
-    /// Records that the listed `member` has sent a message as `incarnation`.
-    pub(super) fn hear(&self, member: &Member, incarnation: u32, now: Moment) {
+    /// Records that the listed `member` has sent a message as `incarnation`. Returns whether that is its first.
+    pub(super) fn hear(&self, member: &Member, incarnation: u32, now: Moment) -> bool {
         let is_known = incarnation != 0;
         if !is_known || !member.matches_incarnation(incarnation) {
-            return;
+            return false;
         }
         let mut runs = self.0.lock();
         let earlier = runs.current.insert(member.name.clone(), incarnation);
@@ -102,6 +102,7 @@ impl RunLog {
         {
             runs.end(member, earlier, None, now);
         }
+        earlier != Some(incarnation)
     }
 
     pub(super) fn record_departure(&self, departure: &Departure) {

@@ -9,7 +9,9 @@ use super::editor::Editors;
 use crate::{
     Locks,
     cluster::Cluster,
+    message::GroupRecord,
     ownership::{Authority, SlotGate, SlotOwnership},
+    ports::saved_blocks::SavedBlocks,
     trace::Tracer,
 };
 
@@ -22,6 +24,17 @@ pub(crate) struct GroupHost {
     pub(crate) tracer: Option<Tracer>,
     pub(crate) load_locks: Arc<OnceLock<Locks>>,
     pub(crate) node: NodeHandle,
+    pub(crate) inheritance: Inheritance,
+}
+
+/// What a group gets from the node's last run (N4).
+#[derive(Clone, Default)]
+pub(crate) struct Inheritance {
+    /// Covers this run too, unless it is empty.
+    pub(crate) record: GroupRecord,
+    pub(crate) blocks: Option<Arc<dyn SavedBlocks>>,
+    /// Whether the group looks for saved values before it serves.
+    pub(crate) is_withheld: bool,
 }
 
 /// Keeps the node alive. It is opaque, so that a group cannot call the layers above it.

@@ -117,6 +117,7 @@ pub(crate) mod origin_calls;
 pub(crate) mod parts;
 pub(crate) mod read;
 pub(crate) mod registry;
+pub(crate) mod saved;
 pub(crate) mod scan;
 #[cfg(test)]
 mod tests;
@@ -143,8 +144,8 @@ pub use self::{
 pub(crate) use self::{
     editor::Editors,
     errors::unknown_group_error,
-    handle::{largest, saved_values, snapshot, spans, sweep},
-    host::GroupHost,
+    handle::{largest, snapshot, spans, sweep},
+    host::{GroupHost, Inheritance},
     journal::{CoverageLease, RecordDurability, RecordStats, Replicas, unconfirmed_replica_error},
     parts::GroupWriteMode,
     registry::GroupRegistry,

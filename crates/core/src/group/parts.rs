@@ -18,6 +18,7 @@ use super::{
     merge::SplitMerger,
     moves::GroupMoves,
     origin_calls::OriginCalls,
+    saved::GroupSaving,
     write_state::WriteState,
 };
 use crate::{
@@ -62,6 +63,7 @@ pub struct GroupParts {
     /// `None` unless the group keeps second copies.
     pub(super) copies: Option<Arc<GroupCopies>>,
     pub(crate) moves: Arc<GroupMoves>,
+    pub(super) saving: GroupSaving,
     /// `None` unless two sides of a split can have values that exist nowhere else.
     pub(super) merger: Option<SplitMerger>,
     pub(super) healer: Option<SplitHealer>,
@@ -125,6 +127,7 @@ impl GroupParts {
             curve: Arc::new(CurveCounters::new(&cache)),
             healer: SplitHealer::new(host, &cache, &journal, &marks, &moves),
             merger: SplitMerger::new(host, &cache, &marks, copies.clone(), &moves),
+            saving: GroupSaving::new(host, &cache, &marks, &moves, copies.clone()),
             counters: Arc::new(RequestCounters::new(&cache, &origin)),
             cache,
             origin,
@@ -171,6 +174,7 @@ impl GroupParts {
         if dropped.is_empty() {
             return;
         }
+        self.moves.contents.cancel_restoring(&dropped);
         let whole = if let Some(copies) = &self.copies {
             copies.prepare_purge(&dropped)
         } else {
@@ -197,6 +201,7 @@ impl GroupParts {
                 let (page, next) = match source {
                     SourceId::Release(term) => self.moves.page_of_release(term, request).await?,
                     SourceId::Copy(label) => self.copies_for(from)?.page_of_copy(label, request)?,
+                    SourceId::Saved => self.saving.page(request).await?,
                 };
                 MoveReply::Page(page, next)
             }

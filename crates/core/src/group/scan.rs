@@ -223,7 +223,8 @@ impl KeyScanner {
             return Err(unreachable_error("it has another member list: try again once the nodes agree"));
         }
         let mut reply = ScanReply { next: Some(request.position), ..ScanReply::default() };
-        if !self.gate.has_all_slots(&view) || !self.moves.incomplete(view.own_slots()).is_empty() {
+        let lacking = self.moves.incomplete(view.own_slots()).union(&self.moves.contents.withheld());
+        if !self.gate.has_all_slots(&view) || !lacking.is_disjoint(view.own_slots()) {
             return Ok(reply);
         }
         let (now, is_listing, mut len) = (self.cache.now(), request.count > 0, 0);

@@ -70,8 +70,8 @@ pub(crate) fn stopping() -> Call<StopStatus> {
     call!(ControlCall::Stopping, Stopping(status) => status)
 }
 
-pub(crate) fn absence(group: Arc<str>, last_run: LastRun) -> Call<AbsenceReport> {
-    call!(ControlCall::Absence { group, last_run }, Absence(report) => report)
+pub(crate) fn absence(group: Arc<str>, last_run: LastRun, slots: SlotSet) -> Call<AbsenceReport> {
+    call!(ControlCall::Absence { group, last_run, slots }, Absence(report) => report)
 }
 
 // Invalidation.

@@ -169,12 +169,14 @@ pub enum ControlCall {
         /// The sender's backlog.
         pending: Vec<PendingInvalidation>,
     },
-    /// Asks what the sender has missed since it saved a group's values (N4).
+    /// Asks who has saved a group's values, and what has happened to them since (N4).
     Absence {
         /// The group's name.
         group: Arc<str>,
         /// The run that saved them.
         last_run: LastRun,
+        /// The slots that the sender withholds. Larder 0.2.0 names none.
+        slots: SlotSet,
     },
     /// An operation on the second copies of a group's values (K1 to K4).
     Backup {
@@ -427,4 +429,6 @@ pub struct StopStatus {
     pub is_stopping: bool,
     /// Whether the responder has just started and is still receiving its first entries.
     pub is_warming_up: bool,
+    /// Whether values without an origin are on their way to the responder.
+    pub is_receiving: bool,
 }

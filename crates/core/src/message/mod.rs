@@ -15,6 +15,7 @@ mod record;
 mod replication;
 mod request;
 mod restart;
+mod saved;
 mod scan;
 
 pub use self::{
@@ -45,6 +46,7 @@ pub use self::{
         ReceiverRole, TIMEOUT_MAX, WriteOp,
     },
     restart::{AbsenceReport, InvalidationTarget, LastRun, PendingInvalidation},
+    saved::{GroupRecord, MemberRecord, RecordedRun, SavedSlots, SavedView, ServiceReport, SlotTimes, Taker},
     scan::{ScanReply, ScanRequest},
 };
 pub(crate) use self::{

@@ -12,6 +12,8 @@ pub enum SourceId {
     Release(Version),
     /// A copy that the receiver holds.
     Copy(CopyLabel),
+    /// The values that the receiver's last run has saved (N4).
+    Saved,
 }
 
 /// A new owner's request to a node that has values of its slots.

@@ -1,7 +1,8 @@
-//! What a node leaves with a peer when it stops (T5), and what a member of a static list asks when it returns (N4).
+//! What a node leaves with a peer when it stops (T5), and what it asks when it returns (N4).
 
 use std::time::Duration;
 
+use super::ServiceReport;
 use crate::{Key, placement::SlotSet, store::Mark, types::HybridTime};
 
 /// What an invalidation removes.
@@ -26,7 +27,7 @@ pub struct PendingInvalidation {
     pub age: Duration,
 }
 
-/// The run of a member that has saved its values.
+/// The run of a member that has saved its values. Only Larder 0.2.0 goes by it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct LastRun {
     /// The run's incarnation.
@@ -38,6 +39,8 @@ pub struct LastRun {
 /// What a node knows of the time in which a member was down.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct AbsenceReport {
+    /// `None` if either node runs Larder 0.2.0, which has the next two fields instead.
+    pub service: Option<Box<ServiceReport>>,
     /// Whether the node knows its member lists of that whole time. If not, `slots` means nothing.
     pub is_complete: bool,
     /// The slots that have had no other owner.

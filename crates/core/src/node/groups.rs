@@ -177,6 +177,7 @@ impl Node {
             );
             return Err(Error::new(ErrorKind::Invalid, message));
         }
+        let inheritance = self.inheritance_of(name, &config, loader.is_some());
         let create = |name, config| {
             let host = GroupHost {
                 cluster: cluster.clone(),
@@ -187,14 +188,15 @@ impl Node {
                 tracer: tracer.get().cloned(),
                 load_locks: self.load_locks(),
                 node: Arc::new(self.clone().without_resources()),
+                inheritance,
             };
             Group::new(&host, name, config, loader, writes)
         };
         let resources = self.resources();
         let keep = |group: &Group| resources.iter().for_each(|kept| kept.insert(group.clone()));
-        let backlog = self.0.inherited.of_group(name);
+        let backlog = self.0.inherited.lock().backlog_of(name);
         if prepare.is_none() && backlog.is_empty() {
-            return groups.open(name, config, create, keep);
+            return groups.open(name, config, create, keep).inspect(|_| self.0.inherited.lock().forget(name));
         }
         // This may take seconds, so it must not run under the registry's lock.
         config.check()?;
@@ -206,7 +208,7 @@ impl Node {
             prepare(&group);
         }
         let group = groups.open(name, config, |_, _| group, keep)?;
-        self.0.inherited.forget(name);
+        self.0.inherited.lock().forget(name);
         Ok(group)
     }
 

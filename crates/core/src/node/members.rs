@@ -11,9 +11,8 @@ use tokio::time::{Instant, sleep, timeout};
 use super::Node;
 use crate::{
     Error, ErrorKind, Member, Members, Membership, View,
-    cluster::{DepartureCause, NodeRun, TenureLog, report_refusals},
-    group::cache::plain_name_of,
-    message::{AbsenceReport, LastRun, RollEntry},
+    cluster::{DepartureCause, report_refusals},
+    message::RollEntry,
     support::spawn_blocking,
     types::{LOOK_TIME_MAX, Refusal},
 };
@@ -47,34 +46,6 @@ impl Node {
     #[must_use]
     pub fn registry_failure(&self) -> Option<String> {
         self.0.membership.get()?.upgrade()?.registry_failure()
-    }
-
-    /// Lets this member of a static list tell the others which slots they have kept while they were down (N4). `saved`
-    /// are the [`tenures`](Self::tenures) at the end of its last run. Call this before the node follows its list.
-    pub fn record_tenures(&self, saved: Option<TenureLog>) {
-        self.0.cluster.record_tenures(saved);
-    }
-
-    /// Returns what [`record_tenures`](Self::record_tenures) has recorded.
-    #[must_use]
-    pub fn tenures(&self) -> Option<TenureLog> {
-        self.0.cluster.tenures()
-    }
-
-    /// Returns what the next run has to ask its peers about, if this one saves its values now.
-    #[must_use]
-    pub fn this_run(&self) -> LastRun {
-        self.0.cluster.this_run()
-    }
-
-    pub(super) fn report_absence(&self, member: &NodeRun, group: &str, last_run: LastRun) -> AbsenceReport {
-        let slots = self.0.cluster.slots_kept_for(member, last_run);
-        // In this order, a group that opens meanwhile is reported twice instead of not at all.
-        let mut pending = self.0.inherited.of_group(plain_name_of(group));
-        if let Ok(group) = self.group_for_peer(group) {
-            pending.extend(group.courier().pending());
-        }
-        AbsenceReport { is_complete: slots.is_some(), slots: slots.unwrap_or_default(), pending }
     }
 
     /// Sets how long after an owner's failure its requests wait for a successor (W8). A new node lets none wait.

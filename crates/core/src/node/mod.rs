@@ -84,7 +84,7 @@ struct NodeInner {
     load_locks: Weak<OnceLock<Locks>>,
     tracer: OnceLock<Tracer>,
     stops: stopping::StopNotices,
-    inherited: inherited::InheritedBacklog,
+    inherited: Mutex<inherited::InheritedState>,
 }
 
 /// The slot of a key and the members responsible for it.
@@ -171,7 +171,7 @@ impl Node {
             load_locks: Arc::downgrade(&resources.load_locks),
             tracer: OnceLock::new(),
             stops: stopping::StopNotices::default(),
-            inherited: inherited::InheritedBacklog::default(),
+            inherited: Mutex::default(),
         });
         Ok(Self(inner, Some(resources)))
     }

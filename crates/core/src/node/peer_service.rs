@@ -5,7 +5,7 @@ use std::sync::Arc;
 use futures_util::future::BoxFuture;
 use tokio::time::Instant;
 
-use super::{Node, cluster_locks::REPLY_TIME_MAX};
+use super::{Node, cluster_locks::REPLY_TIME_MAX, inherited::opening_error};
 use crate::{
     Error, ErrorKind, Group, Key, PeerService, Version,
     group::registry::if_known_as,
@@ -74,14 +74,12 @@ impl NodePeerService {
         let is_about_release = match op {
             MoveOp::Changes { .. } => return self.node.group_for_peer(name),
             MoveOp::Fetch(SourceId::Release(_), _) | MoveOp::Finish { .. } => true,
-            MoveOp::Fetch(SourceId::Copy(_), _) | MoveOp::Locate { .. } => false,
+            MoveOp::Fetch(SourceId::Copy(_) | SourceId::Saved, _) | MoveOp::Locate { .. } => false,
         };
         let groups = &self.node.0.groups;
         match groups.group_for_move(name).await {
             // The sender would conclude that the release has no entries.
-            Err(_) if groups.is_expecting_groups() && is_about_release => {
-                Err(Error::new(ErrorKind::OwnerUnreachable, "this node is still opening its groups: try again"))
-            }
+            Err(_) if groups.is_expecting_groups() && is_about_release => Err(opening_error()),
             found => found,
         }
     }
@@ -246,6 +244,7 @@ impl PeerService for NodePeerService {
                 // of every version that this node has issued or seen.
                 ControlCall::Clock => ControlReply::Clock { reading: node.0.cluster.next_version().reading() },
                 ControlCall::Raise { group, marks, to } => {
+                    node.check_not_opening(&group)?;
                     node.group_for_peer(&group)?.parts().marks.confirm_invalidation(&marks, to)?;
                     ControlReply::Raised
                 }
@@ -290,8 +289,8 @@ impl PeerService for NodePeerService {
                     node.group_for_peer(&group)?.courier().adopt(pending)?;
                     ControlReply::Confirmed
                 }
-                ControlCall::Absence { group, last_run } => {
-                    ControlReply::Absence(node.report_absence(&(from, incarnation), &group, last_run))
+                ControlCall::Absence { group, last_run, slots } => {
+                    ControlReply::Absence(node.report_absence(&(from, incarnation), &group, last_run, &slots)?)
                 }
                 ControlCall::Report(question) => ControlReply::Report(node.handle_report_call(question).await?),
                 ControlCall::Records(call) => {

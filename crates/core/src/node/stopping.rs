@@ -5,6 +5,7 @@
 
 use std::{
     collections::BTreeMap,
+    future::ready,
     sync::{
         Arc,
         atomic::{AtomicBool, Ordering},
@@ -19,7 +20,7 @@ use tokio::time::Instant;
 use super::Node;
 use crate::{
     Group, View,
-    cluster::{STOP_NOTICE_TTL, fan_out},
+    cluster::{CallResult, STOP_NOTICE_TTL, fan_out},
     message::{ControlReply, PendingInvalidation, StopStatus, call},
     transfer::copy_watch::CopyDemand,
 };
@@ -44,7 +45,14 @@ impl Node {
         }
         self.note_stopping(from, true);
         let is_stopping = self.0.stops.is_stopping.load(Ordering::SeqCst);
-        ControlReply::Stopping(StopStatus { is_stopping, is_warming_up: self.0.warm_up.is_receiving_first_entries() })
+        let is_warming_up = self.0.warm_up.is_receiving_first_entries();
+        ControlReply::Stopping(StopStatus { is_stopping, is_warming_up, is_receiving: self.is_receiving_values() })
+    }
+
+    /// A claim that is in flight may bring a release.
+    fn is_receiving_values(&self) -> bool {
+        let is_claiming = !self.0.ownership.claims().in_flight.is_empty();
+        is_claiming || self.groups().iter().any(|group| !group.has_origin() && group.parts().moves.is_fetching())
     }
 
     fn note_stopping(&self, peer: Arc<str>, is_stopping: bool) {
@@ -75,6 +83,7 @@ impl<'a> StoppingNode<'a> {
     #[must_use]
     pub fn new(node: &'a Node) -> Self {
         node.0.stops.is_stopping.store(true, Ordering::SeqCst);
+        node.0.cluster.note_stopping();
         Self(node)
     }
 
@@ -87,6 +96,15 @@ impl<'a> StoppingNode<'a> {
         };
         self.0.note_stopping(peer.clone(), plan == PeerPlan::Stops);
         Some(plan)
+    }
+
+    /// Returns whether values are moving to this node or to a peer that is stopping too. Neither end of a move has all
+    /// values of its slots, so neither could save them (N4).
+    pub async fn are_values_moving(&self) -> bool {
+        let replies = self.0.0.cluster.ask_all(self.0.view().peer_names(), call::stopping(), REPLY_TIMEOUT);
+        let is_awaited =
+            |(_, reply): (_, CallResult<StopStatus>)| ready(reply.is_ok_and(|it| it.is_stopping && it.is_receiving));
+        self.0.is_receiving_values() || replies.any(is_awaited).await
     }
 
     /// Makes the node's releases final. Its peers may see the announcement long before its own view shows it, and it

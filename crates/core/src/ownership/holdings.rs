@@ -10,7 +10,7 @@ use super::{
     state::SlotRole,
     table::{CLAIM_WAIT, HANDOFF_TIME},
 };
-use crate::{Moment, Version, placement::SlotSet};
+use crate::{Moment, Version, message::SlotTimes, placement::SlotSet, types::HybridTime};
 
 /// Slots by the term in which this node has acquired them.
 pub(crate) type SlotsByTerm = BTreeMap<Version, SlotSet>;
@@ -19,6 +19,20 @@ impl SlotStates {
     /// Returns the slots that this node is active for, even if requests still wait for the stores.
     pub(super) fn active(&self) -> SlotSet {
         self.held.difference(&self.lost)
+    }
+
+    /// Dates the slots that this node has given up since the last call. A late call only makes saved values seem outdated.
+    pub(crate) fn note_given_up(&mut self, now: impl FnOnce() -> HybridTime) {
+        if !self.just_given_up.is_empty() {
+            self.held_until.raise(&std::mem::take(&mut self.just_given_up), now());
+        }
+    }
+
+    /// Returns when this run has last held each slot.
+    pub(crate) fn held_times(&self, now: HybridTime) -> SlotTimes {
+        let mut times = self.held_until.clone();
+        times.raise(&self.held.union(&self.just_given_up), now);
+        times
     }
 
     pub(crate) fn is_active_for_any(&self, slots: &SlotSet) -> bool {

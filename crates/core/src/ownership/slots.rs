@@ -18,6 +18,7 @@ use super::{
 };
 use crate::{
     Moment,
+    message::SlotTimes,
     placement::{SLOT_COUNT, Slot, SlotSet, SlotsBy},
     support::RandomState,
 };
@@ -96,6 +97,9 @@ pub(crate) struct SlotStates {
     free: Vec<u16>,
     /// Slots with a [held term](SlotEntry::held_term).
     pub(super) held: SlotSet,
+    /// When this node last held the other slots, except those in `just_given_up` (N4).
+    pub(super) held_until: SlotTimes,
+    pub(super) just_given_up: SlotSet,
     /// Slots that this node lost in a view change and that have not been claimed yet.
     pub(super) lost: SlotSet,
     /// Slots whose published phase is active.
@@ -122,6 +126,8 @@ impl Default for SlotStates {
             by_entry: [(SlotEntry::NEW, 0)].into_iter().collect(),
             free: Vec::new(),
             held: SlotSet::default(),
+            held_until: SlotTimes::default(),
+            just_given_up: SlotSet::default(),
             lost: SlotSet::default(),
             served: SlotSet::default(),
             recovered: SlotSet::default(),
@@ -251,6 +257,9 @@ impl SlotStates {
     }
 
     fn update_indexes(&mut self, slots: &SlotSet, before: &SlotIndexKeys, after: &SlotIndexKeys) {
+        if before.is_held && !after.is_held {
+            self.just_given_up.insert_all(slots);
+        }
         for (set, before, after) in [
             (&mut self.held, before.is_held, after.is_held),
             (&mut self.lost, before.is_lost, after.is_lost),

@@ -6,4 +6,5 @@ pub(crate) mod membership;
 pub(crate) mod origin_scope;
 pub(crate) mod origin_store;
 pub(crate) mod query_feed;
+pub(crate) mod saved_blocks;
 pub(crate) mod transport;

@@ -2,10 +2,11 @@
 //! deterministic.
 
 #[cfg(not(feature = "simulation"))]
-pub(crate) use {
-    foldhash::{fast::RandomState as FastRandomState, quality::RandomState},
-    tokio::task::spawn_blocking,
-};
+pub(crate) use foldhash::{fast::RandomState as FastRandomState, quality::RandomState};
+#[cfg(not(feature = "simulation"))]
+pub use tokio::task::spawn_blocking;
 
 #[cfg(feature = "simulation")]
-pub(crate) use super::simulation::{RandomState, RandomState as FastRandomState, spawn_blocking};
+pub use super::simulation::spawn_blocking;
+#[cfg(feature = "simulation")]
+pub(crate) use super::simulation::{RandomState, RandomState as FastRandomState};

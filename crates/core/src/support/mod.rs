@@ -16,6 +16,7 @@ pub(crate) use self::rules::without_rule;
 pub use self::{
     bisection::Halves,
     checksum::{crc_32, crc_64},
+    entropy::spawn_blocking,
     escape::{Escaped, disrupts_line, is_visible},
     excerpt::Excerpt,
     log_limit::LogLimit,
@@ -23,7 +24,7 @@ pub use self::{
 };
 pub(crate) use self::{
     checksum::{CRC_16, CRC_64},
-    entropy::{FastRandomState, RandomState, spawn_blocking},
+    entropy::{FastRandomState, RandomState},
     excerpt::QuotedKey,
     rules::{Rule, is_enabled},
 };

@@ -123,6 +123,16 @@ rules! {
     N1,
     /// A node that restores saved entries advances its clock past them.
     N3,
+    /// Saved values are used only once enough members of their saved view have a record of the time since.
+    N4Witnesses,
+    /// Saved values are not used if a member has served their slot since.
+    N4Served,
+    /// Saved values are not used if a node that may have taken their slot does not say that it has not served it.
+    N4Takers,
+    /// A saved second copy is not used if a member knows a later label.
+    N4Labels,
+    /// A node fetches the marks of the members that confirm saved values.
+    N4Marks,
 }
 
 /// Returns whether a rule is enabled, which outside tests it always is.

@@ -47,7 +47,8 @@ impl BuildHasher for RandomState {
     }
 }
 
-pub(crate) fn spawn_blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> JoinHandle<T> {
+/// Like tokio's function, except that a simulated thread does the work itself.
+pub fn spawn_blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> JoinHandle<T> {
     if IS_SIMULATED.get() { tokio::spawn(async { work() }) } else { tokio::task::spawn_blocking(work) }
 }
 

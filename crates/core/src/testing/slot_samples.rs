@@ -49,7 +49,7 @@ pub(super) fn sample_token() -> LockToken {
 }
 
 /// Returns one control call of each kind.
-pub(super) fn sample_calls() -> [ControlCall; 47] {
+pub(super) fn sample_calls() -> [ControlCall; 48] {
     let (label, backup) = (sample_label(), |op| ControlCall::Backup { group: "users".into(), op });
     let moving = |op| ControlCall::Move { group: "users".into(), op };
     let (ttl, wait) = (Duration::from_millis(100), Duration::from_secs(60));
@@ -91,6 +91,7 @@ pub(super) fn sample_calls() -> [ControlCall; 47] {
         update_call(sample_page()),
         backup(BackupOp::Find { term: sample_version(), slots: sample_slots() }),
         moving(MoveOp::Fetch(SourceId::Copy(label), PageRequest::Next { slots: sample_slots(), position: 7 })),
+        moving(MoveOp::Fetch(SourceId::Saved, PageRequest::Next { slots: sample_slots(), position: 32 })),
         moving(MoveOp::Fetch(SourceId::Copy(label), PageRequest::Keys(vec![make_key(b"k"), make_key(b"l")]))),
         moving(MoveOp::Fetch(SourceId::Release(sample_version()), PageRequest::Miss(make_key(b"k")))),
         moving(MoveOp::Locate { term: sample_version(), slots: sample_slots() }),
@@ -109,6 +110,7 @@ pub(super) fn sample_calls() -> [ControlCall; 47] {
         ControlCall::Absence {
             group: "users".into(),
             last_run: LastRun { incarnation: u32::MAX, stopped_at: sample_version().reading() },
+            slots: sample_slots(),
         },
     ]
 }

@@ -36,8 +36,8 @@ use crate::{
         AbsenceReport, CarriedLock, CarriedLocks, ClaimResponse, ClaimWaiver, ControlCall, ControlMessage,
         ControlReply, EntryPage, FeedStatus, Granted, HeldSlots, JournalIds, LockCall, LockReply, LogPosition,
         MarksPage, PAGE_ENTRIES_MAX, PAGE_LEN, PastWrite, PeerError, PeerResponse, PeerWrite, ReceivedGet, RecordsPage,
-        RecordsReply, ReleasedState, RollEntry, SMALL_VALUE_LEN_MAX, ScanReply, ServedSlots, SlotsClaim, StopStatus,
-        WatchCall, WriteOp,
+        RecordsReply, ReleasedState, RollEntry, SMALL_VALUE_LEN_MAX, ScanReply, ServedSlots, ServiceReport, SlotsClaim,
+        StopStatus, WatchCall, WriteOp,
     },
     placement::{Slot, SlotSet},
     store::{Mark, TAG_COUNT, Tag},
@@ -132,7 +132,9 @@ impl ControlCallRecorder {
                 }
                 ControlCall::LockSlots => ControlReply::LockSlots(sample_slots()),
                 ControlCall::Watch(_) => ControlReply::Watch(Box::default()),
-                ControlCall::Stopping => ControlReply::Stopping(StopStatus { is_stopping: false, is_warming_up: true }),
+                ControlCall::Stopping => {
+                    ControlReply::Stopping(StopStatus { is_stopping: false, is_warming_up: true, is_receiving: false })
+                }
                 ControlCall::Replicas { .. } => ControlReply::Replicas { slots: SlotSet::default() },
                 ControlCall::Lock(LockCall::Acquire { .. }) => ControlReply::Lock(LockReply::Acquired(None)),
                 ControlCall::Lock(LockCall::Renew { .. }) => ControlReply::Lock(LockReply::Renewed(None)),
@@ -264,6 +266,7 @@ pub async fn slot_replies_arrive_unchanged(fixture: &impl TransportFixture) {
         _update_copy,
         find_copies,
         fetch_page,
+        _fetch_saved_page,
         _fetch_keys,
         read_key,
         take_copies,
@@ -386,6 +389,7 @@ pub async fn slot_replies_arrive_unchanged(fixture: &impl TransportFixture) {
         (
             &absence,
             ControlReply::Absence(AbsenceReport {
+                service: Some(Box::new(ServiceReport { settled: sample_slots(), ..ServiceReport::default() })),
                 is_complete: true,
                 slots: sample_slots(),
                 pending: sample_backlog(),
@@ -401,7 +405,7 @@ pub async fn slot_replies_arrive_unchanged(fixture: &impl TransportFixture) {
         (&ask_changes, sample_backup_reply(&ask_changes)),
         (&backup_status, sample_backup_reply(&backup_status)),
         (&promise, ControlReply::Watch(Box::new(super::slot_samples::sample_lock_report()))),
-        (&stopping, ControlReply::Stopping(StopStatus { is_stopping: true, is_warming_up: false })),
+        (&stopping, ControlReply::Stopping(StopStatus { is_stopping: true, is_warming_up: false, is_receiving: true })),
         (&claim, ControlReply::Claimed(outcomes.clone(), ReleasedState::default())),
         (&claim, ControlReply::Claimed(outcomes.clone(), no_locks)),
         (&claim, ControlReply::Claimed(outcomes, carried)),

@@ -286,6 +286,7 @@ impl Quorum {
         if let Some(limit) = cluster.voter().limit_of_lapsed_clocks(within, cluster.now()) {
             cluster.identity().start_above(limit);
         }
+        cluster.note_taker(claimer.clone(), free.clone());
         let consent = cluster.voter().consent(claimer, free, within, cluster.now());
         async move { Consent { incarnation: cluster.identity().incarnation(), in_use, ..consent.await } }
     }

@@ -73,7 +73,7 @@ impl ViewChanger {
         tracing::info!(members = new.members().len(), digest = format_args!("{:016x}", new.digest()), "view changed");
         let new = Arc::new(new);
         self.record_departures(&old, &new, self.cluster.now());
-        self.cluster.update_tenures(&new);
+        self.cluster.follow_owners(&old, &new);
         self.groups.all().iter().filter_map(Group::healer).for_each(|healer| healer.change_view(&old, &new));
         // Start reconciliation before any request is served under the new view.
         let (newcomers, must_reconcile) = self.record_arrivals(&old, &new, self.cluster.now());

@@ -51,7 +51,10 @@ impl WarmUp {
         }
         let all: SlotSet = Slot::all().collect();
         // Only `follow_start` can tell when the copies are complete.
-        let is_incomplete = |group: &Group| group.copies().is_some() || !group.parts().moves.receiving(&all).is_empty();
+        let is_incomplete = |group: &Group| {
+            let moves = &group.parts().moves;
+            group.copies().is_some() || !moves.receiving(&all).is_empty() || moves.expects_saved_values()
+        };
         !self.gate.has_all_slots(&self.cluster.view()) || self.groups.all().iter().any(is_incomplete)
     }
 
@@ -66,6 +69,7 @@ impl WarmUp {
         let moves: Vec<_> = self.groups.all().iter().map(|group| group.parts().moves.clone()).collect();
         for moves in moves {
             moves.wait_until_received(&Slot::all().collect()).await;
+            moves.wait_for_saved_values().await;
         }
         if timeout(COPIES_WAIT, self.copy_watch.wait_for_copies()).await.is_err() {
             tracing::warn!("this node is ready although some slots still lack a copy");

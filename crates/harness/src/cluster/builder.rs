@@ -55,6 +55,7 @@ pub struct ClusterBuilder {
     table: FakeTable,
     disks: Vec<FakeRecords>,
     consent_logs: usize,
+    pub(super) has_data_dirs: bool,
     min_members: usize,
     has_claims: bool,
     disabled_rule: Option<String>,
@@ -81,6 +82,7 @@ impl ClusterBuilder {
             table: FakeTable::new(),
             disks: Vec::new(),
             consent_logs: 0,
+            has_data_dirs: false,
             min_members: count / 2 + 1,
             has_claims: true,
             disabled_rule: std::env::var("LARDER_RULE_OFF").ok(),
@@ -206,6 +208,11 @@ impl ClusterBuilder {
         Self { consent_logs: count, ..self }
     }
 
+    /// Gives each node a [data directory](Cluster::data_dirs), in which a shutdown saves its groups without an origin.
+    pub fn data_dirs(self) -> Self {
+        Self { has_data_dirs: true, ..self }
+    }
+
     /// Starts the nodes as if they had run before, so that they wait for the locks of their earlier runs.
     pub fn after_earlier_runs(self) -> Self {
         Self { is_first_start: false, ..self }
@@ -258,6 +265,7 @@ impl ClusterBuilder {
             table: self.table.clone(),
             disks: std::mem::take(&mut self.disks),
             consent_logs: (0..self.consent_logs).map(|_| watch::Sender::default()).collect(),
+            data_dirs: Vec::new(),
             network,
             hosts: Vec::new(),
             directory,

@@ -19,11 +19,13 @@ mod requests;
 use std::{sync::Arc, time::Duration};
 
 use futures_util::FutureExt;
+use larder::internal::KeptGroup;
 use larder_core::{
     Group, Member, Members, Node,
     placement::Slot,
     testing::{fake_records::FakeRecords, origin::FakeOrigin, table::FakeTable},
 };
+use tempfile::TempDir;
 use tokio::{
     sync::watch,
     time::{sleep, timeout},
@@ -58,6 +60,8 @@ pub struct Cluster {
     pub disks: Vec<FakeRecords>,
     /// The consent log of each node that [has one](ClusterBuilder::consent_logs).
     pub consent_logs: Vec<watch::Sender<Option<Vec<u8>>>>,
+    /// The data directory of each node, if the cluster [has them](ClusterBuilder::data_dirs).
+    pub data_dirs: Vec<TempDir>,
     /// The connections between the nodes, for the faults that have no method here.
     pub network: Arc<Network>,
     hosts: Vec<Arc<TestHost>>,
@@ -85,7 +89,7 @@ impl Cluster {
         index
     }
 
-    /// Crashes a node if it runs, and starts it again with the list `view`. It keeps its journal and its consent log.
+    /// Crashes a node if it runs, and starts it again with the list `view`. It keeps its files.
     /// The lists that have its earlier run get the new one.
     pub fn restart(&mut self, index: usize, view: &Members) {
         self.crash(index);
@@ -110,10 +114,17 @@ impl Cluster {
         if is_first_start {
             builder = builder.first_start();
         }
-        let started = builder.start().now_or_never().expect("a node without files and sockets starts at once");
+        if self.settings.has_data_dirs {
+            self.data_dirs.extend((index == self.data_dirs.len()).then(|| TempDir::new().expect("there is room")));
+            builder = builder.data_dir(self.data_dirs[index].path());
+        }
+        let started = builder.start().now_or_never().expect("a node without sockets starts at once");
         let node = started.expect("the node starts");
         let core = node.core().clone();
         let group = (self.settings.open)(&core).expect("the group opens");
+        for group in core.groups().iter().filter(|group| !group.has_origin()) {
+            node.snapshots().keep(group.name(), KeptGroup::default());
+        }
         host.run(node, &me, self.consent_logs.get(index));
         replace_or_push(&mut self.nodes, index, core);
         replace_or_push(&mut self.groups, index, group);

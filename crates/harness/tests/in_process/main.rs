@@ -21,6 +21,7 @@ mod moving;
 mod recovery;
 mod replicated;
 mod settings;
+mod stopping;
 mod strong;
 mod support;
 mod traces;

@@ -1,8 +1,8 @@
-//! The metrics of groups with `copies = 2`.
+//! The metrics of groups with `copies = 2`, and of other values that exist nowhere else.
 
 use std::fmt;
 
-use larder_core::internal::CopyStats;
+use larder_core::internal::{CopyStats, SavingStats};
 
 use super::{MetricFamily, MetricSources, MetricType};
 
@@ -26,7 +26,9 @@ pub(super) const FAMILIES: &[MetricFamily] = &[
         kind: MetricType::Gauge,
         labels: &["group"],
         help: "Slots whose requests this node refuses, because the nodes that have their values may still return",
-        read: |sources, samples| sources.each_copied(|name, it| samples.gauge(&[name], it.awaited_slots as u64)),
+        read: |sources, samples| {
+            sources.each_without_origin(|name, it| samples.gauge(&[name], it.awaited_slots as u64))
+        },
     },
     MetricFamily {
         name: "larder_copies_held",
@@ -53,12 +55,16 @@ pub(super) const FAMILIES: &[MetricFamily] = &[
         name: "larder_lost_slots",
         kind: MetricType::Counter,
         labels: &["group"],
-        help: "Slots in which this node has lost values, because their copy was gone, incomplete or possibly outdated",
-        read: |sources, samples| sources.each_copied(|name, it| samples.count(&[name], it.lost_slots)),
+        help: "Slots in which this node has lost values, because their copy or snapshot was gone, incomplete or possibly outdated",
+        read: |sources, samples| sources.each_without_origin(|name, it| samples.count(&[name], it.lost_slots)),
     },
 ];
 
 impl MetricSources {
+    fn each_without_origin(&self, mut read: impl FnMut(&str, &SavingStats) -> fmt::Result) -> fmt::Result {
+        self.each_group(|name, group| if group.has_origin() { Ok(()) } else { read(name, &group.saving().stats()) })
+    }
+
     /// Reads each group that keeps copies.
     pub(super) fn each_copied(&self, mut read: impl FnMut(&str, &CopyStats) -> fmt::Result) -> fmt::Result {
         self.each_group(|name, group| group.copies().map_or(Ok(()), |copies| read(name, &copies.stats())))

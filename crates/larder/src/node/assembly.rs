@@ -44,7 +44,7 @@ impl NodeBuilder {
         let membership = source.membership.clone();
         self.security.follow(&membership);
         let core = self.create_core(&membership, &mut rng)?;
-        self.snapshots.begin_run(&core)?;
+        self.snapshots.begin_run(&core, self.server.is_some())?;
         let lacks_quorum_setting = self.min_members.is_none() && !membership.is_fixed();
         let locks = self.create_locks(&core, lacks_quorum_setting, &mut rng);
         let service = core.service(Protocol::Grpc);
@@ -222,11 +222,11 @@ impl NodeBuilder {
         let Supervisor { core, source, endpoint, has_opened_groups, startup_tasks, .. } = supervisor;
         let is_server = self.server.is_some();
         let when_open = |task| if is_server { run_after(has_opened_groups.subscribe(), task).boxed() } else { task };
-        if !is_server && !matches!(served_by, ServedBy::Nobody) {
+        if !is_server && (!matches!(served_by, ServedBy::Nobody) || self.snapshots.is_saving_member()) {
             let members = source.membership.members();
-            let snapshots = self.snapshots.clone();
+            let (snapshots, node) = (self.snapshots.clone(), core.clone());
             let expected = expect_groups(core.expect_groups(), core.name().to_string(), members);
-            startup_tasks.spawn(expected.map(move |()| snapshots.stop_expecting_groups()).boxed());
+            startup_tasks.spawn(expected.map(move |()| snapshots.stop_expecting_groups(&node)).boxed());
         }
         match served_by {
             ServedBy::Nobody => {}

@@ -11,6 +11,7 @@ use larder_net::{private_files, read_file};
 use tokio::task::spawn_blocking;
 
 use super::invalid;
+use crate::snapshot::has_marker;
 
 const FILE_NAME: &str = "consents";
 
@@ -25,8 +26,8 @@ impl ConsentFile {
     pub(super) async fn open(dir: PathBuf, needs_quorum: bool) -> Result<Option<Self>, Error> {
         let path = dir.join(FILE_NAME);
         let opened = blocking(move || {
-            // Opening a pipe or a device could block forever.
-            let exists = dir.join(FILE_NAME).is_file();
+            // Opening a pipe or a device could block forever. A single node's marker goes with its snapshot.
+            let exists = dir.join(FILE_NAME).is_file() && !has_marker(&dir);
             if !needs_quorum {
                 return if exists { store(&dir, None).map(|()| None) } else { Ok(None) };
             }

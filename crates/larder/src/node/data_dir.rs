@@ -4,12 +4,12 @@ use std::{path::PathBuf, sync::Arc};
 
 use larder_core::{Error, Ring};
 
-use super::{NodeBuilder, consent_file::ConsentFile, discovery::Discovery};
+use super::{NodeBuilder, consent_file::ConsentFile};
 use crate::snapshot::{SnapshotRole, Snapshots};
 
 impl NodeBuilder {
-    /// Sets a directory, of this node alone, for [warm restarts](crate::untyped::GroupBuilder::warm_restart). A single node
-    /// or a member of a fixed list then keeps the values that exist nowhere else through a shutdown.
+    /// Sets a directory, of this node alone, for [warm restarts](crate::untyped::GroupBuilder::warm_restart). A shutdown
+    /// then saves the values without an origin that no other node has taken over.
     /// A node that gossips saves its peers' addresses there, so that it rejoins them after a restart even without seeds.
     /// The node creates the directory if necessary, and only its user may read what it creates.
     ///
@@ -20,13 +20,14 @@ impl NodeBuilder {
         self
     }
 
-    /// Reads what the last run has left. The snapshot comes first, because its marker may stand in for the consent log.
+    /// Reads what the last run has left.
     pub(super) async fn open_files(&mut self) -> Result<(), Error> {
         #[cfg(feature = "origin-journal")]
         let clock_floor = self.clock_journal.as_ref().map(larder_origin::journal::Journal::clock_floor);
         #[cfg(not(feature = "origin-journal"))]
         let clock_floor = None;
-        self.snapshots = Arc::new(Snapshots::take(self.data_dir.clone(), self.snapshot_role(), clock_floor).await?);
+        let (dir, role) = (self.data_dir.clone(), self.snapshot_role());
+        self.snapshots = Arc::new(Snapshots::open(dir, role, clock_floor.unwrap_or_default(), self.clock.wall_ms())?);
         if let Some(dir) = self.consent_dir.take() {
             self.consent_file = ConsentFile::open(dir, self.quorum() > 1).await?;
         }
@@ -34,19 +35,10 @@ impl NodeBuilder {
     }
 
     fn snapshot_role(&self) -> SnapshotRole {
-        let is_listed = match &self.settings.discovery {
-            None => return SnapshotRole::SingleNode,
-            Some(Discovery::Members(_)) => true,
-            Some(Discovery::Custom(membership)) => membership.is_fixed(),
-            #[allow(unreachable_patterns, clippy::allow_attributes, reason = "the other variants depend on features")]
-            Some(_) => false,
-        };
-        // A program that serves its peers by hand does not say when it has opened its groups.
-        let has_address = self.settings.listen.is_some() || self.settings.advertise.is_some() || self.server.is_some();
-        if is_listed && has_address && self.uses_grpc() && self.ring == Ring::Slots {
-            SnapshotRole::StaticMember
-        } else {
-            SnapshotRole::None
+        match &self.settings.discovery {
+            None => SnapshotRole::SingleNode,
+            Some(_) if self.uses_grpc() && self.ring == Ring::Slots => SnapshotRole::Member,
+            Some(_) => SnapshotRole::None,
         }
     }
 }

@@ -36,8 +36,8 @@ impl Node {
     /// If the others would be fewer than [`min_members`](super::NodeBuilder::min_members), it first waits for another
     /// member. Anything that it leaves behind is logged as an error.
     ///
-    /// A single node or a member of a fixed list saves its groups for a
-    /// [warm restart](crate::untyped::GroupBuilder::warm_restart) instead.
+    /// With a [data directory](super::NodeBuilder::data_dir), it saves the values that no other node has taken over for
+    /// a [warm restart](crate::untyped::GroupBuilder::warm_restart). That may use the same five minutes.
     ///
     /// Every call waits for the same shutdown, which continues if the caller stops waiting. Close the node's journal
     /// afterwards, if it has one.
@@ -137,19 +137,18 @@ impl Supervisor {
         if !self.is_private && self.stop_on_drop.is_none() {
             self.stop_on_drop = Some(StopOnDrop(self.core.clone()));
         }
+        let end = Instant::now() + self.drain_timeout;
         // A server that has failed to open its groups has neither served nor taken anything over.
         if self.ports.is_some() && !*self.has_opened_groups.borrow() {
             self.startup_tasks.shutdown().await;
             self.endpoint.close();
-            return leave_without_drain(&*self.source.membership, self.drain_timeout).await;
+            leave_without_drain(&*self.source.membership, self.drain_timeout).await;
+            return self.save(end).await;
         }
-        let end = Instant::now() + self.drain_timeout;
         let mut budget = self.drain().await;
         self.warn_of_dead_letters();
-        // A private node that saves nothing stays usable, and so goes on reserving.
-        let clock_limit_ms = if self.snapshots.keeps_groups() { self.end_clock_reservation() } else { u64::MAX };
-        self.snapshots.clone().save(&self.core, end - budget.close_journal, clock_limit_ms).await;
-        budget.end = budget.end.max(end);
+        self.save(end - budget.close_journal).await;
+        budget.end = budget.end.max(end).max(Instant::now() + budget.close_journal);
         if let Some(ports) = &self.ports {
             ports.finish_within(budget);
         }
@@ -162,6 +161,13 @@ impl Supervisor {
         }
     }
 
+    /// Saves what the node still holds, which may take the overtime beyond `until`.
+    async fn save(&mut self, until: Instant) {
+        // A private node that saves nothing stays usable, and so goes on reserving.
+        let clock_limit_ms = if self.snapshots.keeps_groups() { self.end_clock_reservation() } else { u64::MAX };
+        self.snapshots.clone().save(&self.core, until + self.copy_overtime, clock_limit_ms).await;
+    }
+
     /// Hands over, closes the ports and leaves.
     async fn drain(&mut self) -> DrainBudget {
         let Self { core, source, endpoint, ports, listener, .. } = self;
@@ -169,11 +175,13 @@ impl Supervisor {
         let late_groups = ports.is_none().then(|| core.expect_groups());
         self.startup_tasks.shutdown().await;
         let journal = self.journal.borrow().clone();
+        // A node that keeps its slots has all its values to save, and one slow request would leave no time for that.
+        let saves_all = self.snapshots.keeps_groups() && source.membership.is_fixed();
         let drain = Drain {
             node: core,
             membership: &*source.membership,
             records: journal.as_deref(),
-            timeout: self.snapshots.time_before_saving(self.drain_timeout),
+            timeout: if saves_all { self.drain_timeout / 2 } else { self.drain_timeout },
             copy_overtime: self.copy_overtime,
             may_keep_slots: source.registration != Registration::Own,
             keeps_groups_usable: self.is_private && !self.snapshots.keeps_groups(),

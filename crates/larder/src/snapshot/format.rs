@@ -1,4 +1,4 @@
-//! The bytes of a snapshot, as `docs/internals/snapshot.md` describes them. Every later release must read both versions.
+//! The bytes of a snapshot, as `docs/internals/snapshot.md` describes them. Every later release must read all versions.
 
 use std::{fs::File, io::Read, path::Path, time::Duration};
 
@@ -11,10 +11,6 @@ use larder_core::{
 };
 
 const MAGIC: [u8; 8] = *b"LARDERWR";
-const SINGLE_NODE_VERSION: u32 = 1;
-
-/// The version for a member of a static list, whose file starts with its record (`member_record.rs`).
-const MEMBER_VERSION: u32 = 2;
 
 /// Stands in place of a group's name in the block with a member's record. No group can have this name.
 pub(super) const MEMBER_BLOCK: &str = "/member";
@@ -38,10 +34,18 @@ const HAS_METADATA: u8 = 2;
 const HAS_LOAD_START: u8 = 4;
 const HAS_EXPIRY: u8 = 8;
 
+/// Who has written a file. The file of a member starts with its record.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum SnapshotVersion {
+    SingleNode = 1,
+    /// A member of a static list, with Larder 0.2.0.
+    ListedMember = 2,
+    Member = 3,
+}
+
 #[derive(Clone, Copy, PartialEq, Debug)]
 pub(super) struct SnapshotHeader {
-    /// Whether a member of a static list wrote the file, and not a single node.
-    pub(super) is_from_member: bool,
+    pub(super) version: SnapshotVersion,
     /// Identifies the run that wrote the file.
     pub(super) run_id: u128,
     pub(super) saved_at_ms: u64,
@@ -52,7 +56,7 @@ pub(super) struct SnapshotHeader {
 impl SnapshotHeader {
     pub(super) fn encode(&self) -> Vec<u8> {
         let mut out = MAGIC.to_vec();
-        out.put_u32_le(if self.is_from_member { MEMBER_VERSION } else { SINGLE_NODE_VERSION });
+        out.put_u32_le(self.version as u32);
         out.put_u128_le(self.run_id);
         out.put_u64_le(self.saved_at_ms);
         out.put_u64_le(self.clock_limit_ms);
@@ -62,13 +66,14 @@ impl SnapshotHeader {
 
     pub(super) fn decode(bytes: &[u8; HEADER_LEN]) -> Result<Self, &'static str> {
         let mut rest = bytes.strip_prefix(&MAGIC).ok_or("it is not a snapshot")?;
-        let is_from_member = match rest.get_u32_le() {
-            SINGLE_NODE_VERSION => false,
-            MEMBER_VERSION => true,
+        let version = match rest.get_u32_le() {
+            1 => SnapshotVersion::SingleNode,
+            2 => SnapshotVersion::ListedMember,
+            3 => SnapshotVersion::Member,
             _ => return Err("it has a version that this release does not know"),
         };
         let header = Self {
-            is_from_member,
+            version,
             run_id: rest.get_u128_le(),
             saved_at_ms: rest.get_u64_le(),
             clock_limit_ms: rest.get_u64_le(),
@@ -114,6 +119,11 @@ pub(super) fn peek_block(mut head: &[u8]) -> Option<(usize, &str)> {
     let len = FRAME_LEN.checked_add(head.try_get_u32_le().ok()? as usize)?;
     head.try_get_u32_le().ok()?;
     Some((len, take_name(&mut head)?))
+}
+
+/// Returns the length of a block of `group` that has neither an origin nor entries.
+pub(super) fn empty_block_len(group: &str) -> usize {
+    FRAME_LEN + 1 + group.len() + size_of::<u32>()
 }
 
 /// Empties `block` and begins one for the entries of `group`.
@@ -241,12 +251,12 @@ fn take_metadata(rest: &mut &[u8], mut value: Value) -> Option<Value> {
     Some(value.with_expiry(expiry).with_max_age_seconds(max_age.map(|age| age.as_secs() as u32)).with_tag_list(tags))
 }
 
-pub(super) fn put_bytes(out: &mut Vec<u8>, bytes: &[u8]) {
+fn put_bytes(out: &mut Vec<u8>, bytes: &[u8]) {
     out.put_u32_le(bytes.len() as u32);
     out.put_slice(bytes);
 }
 
-pub(super) fn take_bytes<'a>(rest: &mut &'a [u8]) -> Option<&'a [u8]> {
+fn take_bytes<'a>(rest: &mut &'a [u8]) -> Option<&'a [u8]> {
     let len = rest.try_get_u32_le().ok()?;
     rest.split_off(..len as usize)
 }

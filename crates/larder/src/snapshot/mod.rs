@@ -1,51 +1,41 @@
-//! Warm restarts: a node that nobody can hand its entries to saves them at a clean stop, and loads them at its next start.
+//! Warm restarts: at a clean stop, a node with a data directory saves the entries that it can't hand over.
 //!
-//! A snapshot is stale once a later run has accepted a write, so every start removes it before it serves requests (N2).
-//! A single node also writes its run's ID to both the snapshot and a *marker* file, and loads a snapshot only if the two
-//! IDs match. A member of a static list asks its peers instead (`member.rs`). The core decides which entries are saved
-//! and restored. Other nodes of a cluster use no snapshot, because their peers take their keys over.
+//! A single node loads them at its next start. A member gives the core its record and its blocks instead, because the
+//! other members have to confirm the values, and another node may own them by then (N4). The core decides which entries
+//! are saved and restored.
 
+mod files;
 mod format;
-mod member;
-mod member_record;
 pub(crate) mod older_origins;
 mod reader;
 mod writer;
 
 use std::{
     collections::BTreeMap,
-    fs::{self, File},
-    io::{self, Write},
-    mem,
-    path::{Path, PathBuf},
-    sync::Arc,
+    io, mem,
+    path::PathBuf,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
     time::Duration,
 };
 
-use larder_core::{Error, ErrorKind, Group, Node, version::HybridTime};
-use larder_net::{private_files, read_file};
+use larder_core::{
+    Error, Group, Node,
+    internal::{FrozenGroup, MemberRecord, SavedBlocks, spawn_blocking},
+    version::HybridTime,
+};
 use parking_lot::Mutex;
-use tokio::{
-    task::spawn_blocking,
-    time::{Instant, timeout_at},
-};
+use tokio::time::{Instant, timeout_at};
 
+pub(crate) use self::files::has_marker;
 use self::{
-    format::{MEMBER_BLOCK, SnapshotHeader},
-    member::MemberRestores,
+    files::SnapshotFiles,
+    format::{MEMBER_BLOCK, SnapshotVersion},
     reader::SnapshotReader,
-    writer::{SavedGroup, write_snapshot},
+    writer::SnapshotContents,
 };
-
-const FILE_NAME: &str = "snapshot";
-
-/// The marker has the name of the consent log, which a single node does not keep. Builds that know that log but no
-/// warm restarts remove or replace the file when they start, so their runs void the snapshot too.
-const MARKER_NAME: &str = "consents";
-
-/// The marker is this text, 32 hexadecimal digits and a newline.
-const MARKER_PREFIX: &str = "warm restart ";
-const MARKER_LEN_MAX: u64 = 64;
 
 /// How long after the deadline a write that is under way may take. A disk that takes longer is not waited for.
 const LAST_WRITE_TIME: Duration = Duration::from_millis(100);
@@ -55,8 +45,9 @@ const LAST_WRITE_TIME: Duration = Duration::from_millis(100);
 pub(crate) enum SnapshotRole {
     /// Any group.
     SingleNode,
-    /// The groups with neither an origin nor copies, whose keys no peer serves while the node is down.
-    StaticMember,
+    /// The groups without an origin.
+    Member,
+    /// A member whose peers can't tell who has served a key.
     #[default]
     None,
 }
@@ -74,96 +65,116 @@ pub struct KeptGroup {
 #[derive(Default)]
 pub struct Snapshots {
     /// `None` if the node saves nothing.
-    dir: Option<PathBuf>,
+    files: Option<SnapshotFiles>,
     role: SnapshotRole,
     /// The groups of the last run that have not been opened again.
-    saved: Mutex<BTreeMap<String, SnapshotReader>>,
+    saved: Mutex<BTreeMap<String, Arc<SnapshotReader>>>,
     kept: Mutex<BTreeMap<String, KeptGroup>>,
-    /// Set once this run has written its marker.
-    run_id: Mutex<Option<u128>>,
-    member: MemberRestores,
+    /// Whether a group's entries wait for [`restore_all`](Self::restore_all), so that opening it does not block.
+    defers_loading: AtomicBool,
     /// No earlier run has used a later time.
     clock_floor: HybridTime,
 }
 
 impl Snapshots {
-    /// Opens the snapshot in `dir`, and removes it unless [`begin_run`](Self::begin_run) will. Every start must call this
-    /// before it opens its consent log. `clock_floor` is that of the node's journal, if it has one.
+    /// Opens the snapshot in `dir`, which stays valid until [`begin_run`](Self::begin_run). `clock_floor` is that of the
+    /// node's journal.
     ///
     /// # Errors
     ///
-    /// Fails if a snapshot's marker can't be removed, because it could then undo the writes of this run.
-    pub(crate) async fn take(
+    /// Fails if the node can neither use nor remove the snapshot.
+    pub(crate) fn open(
         dir: Option<PathBuf>,
         role: SnapshotRole,
-        clock_floor: Option<HybridTime>,
+        clock_floor: HybridTime,
+        now_ms: u64,
     ) -> Result<Self, Error> {
-        let Some(dir) = dir else { return Ok(Self { role, ..Self::default() }) };
-        let (marker, clock_floor) = (dir.join(MARKER_NAME), clock_floor.unwrap_or_default());
-        let kept_in = (role != SnapshotRole::None).then(|| dir.clone());
-        let taken = spawn_blocking(move || take_files(&dir, role, clock_floor)).await;
-        let taken = taken.unwrap_or_else(|error| Err(error.into()));
-        let mut saved = taken.map_err(|error| removal_error(&marker, &error))?;
-        let member = MemberRestores::after(saved.remove(MEMBER_BLOCK).and_then(|reader| reader.member_record()));
-        if role == SnapshotRole::StaticMember && member.last.is_none() && !saved.is_empty() {
-            tracing::warn!("the snapshot is not used, because its first block is damaged");
-            saved.clear();
+        let Some(files) = dir.map(|dir| SnapshotFiles::new(dir, role)) else {
+            return Ok(Self { role, ..Self::default() });
+        };
+        let readers = files.open(clock_floor, now_ms).into_iter();
+        let saved = Mutex::new(readers.map(|(name, reader)| (name, Arc::new(reader))).collect());
+        if role == SnapshotRole::None {
+            return files.void().map(|()| Self::default());
         }
-        Ok(Self { dir: kept_in, role, saved: Mutex::new(saved), member, clock_floor, ..Self::default() })
+        Ok(Self { files: Some(files), role, saved, clock_floor, ..Self::default() })
     }
 
-    /// Removes the snapshot of a member that is about to serve. Until now its start could fail or be cancelled, which
-    /// must not cost it the values.
+    /// Removes the snapshot of a node that is about to serve. Until now its start could fail or be cancelled, which must
+    /// not cost it the values. A server calls [`restore_all`](Self::restore_all) once it has opened its groups.
     ///
     /// # Errors
     ///
     /// Fails if the snapshot stays, because it could then undo the writes of this run.
-    pub(crate) fn begin_run(&self, node: &Node) -> Result<(), Error> {
-        if self.role != SnapshotRole::StaticMember {
-            return Ok(());
+    pub(crate) fn begin_run(&self, node: &Node, is_server: bool) -> Result<(), Error> {
+        let Some(files) = &self.files else { return Ok(()) };
+        files.void()?;
+        self.defers_loading.store(is_server, Relaxed);
+        if self.role == SnapshotRole::Member {
+            let saved = &mut *self.saved.lock();
+            node.identity().start_above(self.clock_floor);
+            let record = take_member_record(saved, node);
+            node.resume(record, |group| saved.get(group).map(|reader| reader.clone() as _));
         }
-        if let Some(dir) = self.dir.as_ref().filter(|dir| has_snapshot_file(dir)) {
-            let path = dir.join(FILE_NAME);
-            let removed = fs::remove_file(&path).and_then(|()| private_files::sync_directory(dir));
-            removed.map_err(|error| removal_error(&path, &error))?;
-        }
-        let last = self.member.last.clone();
-        // New tenures must be later than all that the last run has seen, even if that was ahead of the wall clock.
-        let stopped_at = last.as_ref().map(|last| last.last_run.stopped_at);
-        node.identity().start_above(self.clock_floor.max(stopped_at.unwrap_or_default()));
-        let (tenures, backlog) = last.map(|last| (last.tenures, last.backlog)).unzip();
-        node.record_tenures(tenures);
-        node.inherit_invalidations(backlog.unwrap_or_default());
         Ok(())
     }
 
     /// Returns whether the node is a single one that has no directory for a snapshot.
     pub(crate) fn lacks_dir(&self) -> bool {
-        self.role == SnapshotRole::SingleNode && self.dir.is_none()
+        self.role == SnapshotRole::SingleNode && self.files.is_none()
     }
 
-    /// Returns whether the node can save a group whose values are also at its origin or on a second node.
+    /// Returns whether the node is a member that saves its values.
+    pub(crate) fn is_saving_member(&self) -> bool {
+        self.role == SnapshotRole::Member && self.files.is_some()
+    }
+
+    /// Returns whether the node can save a group whose values are also at its origin.
     pub(crate) fn can_keep_any_group(&self) -> bool {
         self.role == SnapshotRole::SingleNode
     }
 
-    /// Returns whether the last run has left entries for `group`.
-    pub(crate) fn has_saved(&self, group: &str) -> bool {
-        self.saved.lock().contains_key(group)
-    }
-
     /// Returns whether a clean stop has any group to save.
     pub fn keeps_groups(&self) -> bool {
-        !self.kept.lock().is_empty()
+        !self.kept.lock().is_empty() || self.saved.lock().values().any(|reader| reader.count() > 0)
     }
 
-    /// Makes a clean stop save `group`.
+    /// Opens the group `name` of `node` with `open`, which must pass its argument on to
+    /// [`open_group_with`](Node::open_group_with). A group that is `kept` gets its saved entries, and a clean stop saves
+    /// it. On a single node, this blocks while it reads the file.
+    ///
+    /// # Errors
+    ///
+    /// Returns the error of `open`.
+    pub fn open_group(
+        &self,
+        node: &Node,
+        name: &str,
+        kept: Option<KeptGroup>,
+        open: impl FnOnce(Option<&dyn Fn(&Group)>) -> Result<Group, Error>,
+    ) -> Result<Group, Error> {
+        let Some(how) = kept else {
+            node.drop_saved_values(name);
+            return open(None).inspect(|_| self.forget(name));
+        };
+        let loads_now = self.role == SnapshotRole::SingleNode && !self.defers_loading.load(Relaxed);
+        let restore: &dyn Fn(&Group) = &|group| self.restore(group, &how.older_origins);
+        let has_saved = self.saved.lock().contains_key(name);
+        let group = open((loads_now && has_saved).then_some(restore))?;
+        self.keep(name, how);
+        Ok(group)
+    }
+
+    /// Makes a clean stop save the open `group`.
     pub fn keep(&self, group: &str, how: KeptGroup) {
-        let Some(dir) = &self.dir else { return };
+        let Some(files) = &self.files else { return };
         self.kept.lock().insert(group.to_owned(), how);
+        if self.role == SnapshotRole::Member {
+            self.saved.lock().remove(group);
+        }
         // Writing it now lets a process that starts before this one has stopped remove it.
-        if let Err(error) = self.mark_run(dir) {
-            tracing::warn!(dir = %dir.display(), %error, "can't write to the data directory, as a warm restart has to");
+        if let Err(error) = files.mark_run() {
+            tracing::warn!(dir = %files.dir.display(), %error, "can't write to the data directory, as a warm restart has to");
         }
     }
 
@@ -173,68 +184,56 @@ impl Snapshots {
         self.kept.lock().remove(group);
     }
 
-    /// Loads the saved entries of `group`, which no request may reach yet. On a single node, this blocks while it reads
-    /// the file.
-    pub(crate) fn restore(&self, group: &Group, older_origins: &[Vec<u8>]) {
+    /// Loads the saved entries of a single node's `group`, which no request may reach yet.
+    fn restore(&self, group: &Group, older_origins: &[Vec<u8>]) {
         let Some(reader) = self.saved.lock().remove(&**group.name()) else { return };
-        if self.role == SnapshotRole::StaticMember {
-            self.member.start(group, reader);
-        } else if let Err(reason) = reader.load(group, None, older_origins) {
-            warn_of_unused_entries(group.name(), reason);
+        if let Err(reason) = reader.load(group, older_origins) {
+            tracing::warn!(group = %group.name(), "the saved entries are not used, because {reason}");
         }
     }
 
-    /// Loads all groups that are [kept](Self::keep), and discards the other saved ones. No request may reach `node` yet.
+    /// Loads all groups that are kept, and declares that no other opens soon. No request may reach `node` yet. It blocks.
     pub fn restore_all(&self, node: &Node) {
         for group in self.kept_groups(node) {
             let kept = self.kept.lock().get(&**group.name()).cloned().unwrap_or_default();
             self.restore(&group, &kept.older_origins);
         }
-        self.saved.lock().clear();
+        self.defers_loading.store(false, Relaxed);
+        self.stop_expecting_groups(node);
+        let (now_ms, open) = (node.clock().wall_ms(), node.groups());
+        let is_open = |name: &str| open.iter().any(|group| **group.name() == *name);
+        self.saved.lock().retain(|name, reader| !is_open(name) && reader.has_values(now_ms));
+    }
+
+    /// Returns the groups whose saved values a single node keeps, although it has not opened them.
+    pub fn unopened_groups(&self) -> Vec<String> {
+        self.saved.lock().keys().cloned().collect()
     }
 
     /// Discards what a member has saved of the groups that are not open. From now on, its peers take it that those have
-    /// no values to invalidate (T7).
-    pub(crate) fn stop_expecting_groups(&self) {
-        if self.role == SnapshotRole::StaticMember {
-            for name in mem::take(&mut *self.saved.lock()).keys() {
-                warn_of_unused_entries(name, "the group was not opened soon after the start");
-            }
+    /// no values to invalidate (T7). A single node refuses their invalidations, so it keeps them for a later start.
+    pub(crate) fn stop_expecting_groups(&self, node: &Node) {
+        if self.is_saving_member() {
+            node.drop_unopened_values();
+            self.saved.lock().clear();
         }
     }
 
-    /// Returns the part of the drain timeout that the steps before [`save`](Self::save) may use. One slow request
-    /// would otherwise leave no time for it.
-    pub(crate) fn time_before_saving(&self, drain_timeout: Duration) -> Duration {
-        if self.keeps_groups() { drain_timeout / 2 } else { drain_timeout }
-    }
-
-    /// Stops `node` for good and saves the kept groups until `until`, if there are any (N1). The next start rejects the
-    /// snapshot if its journal's clock is beyond `clock_limit_ms`.
+    /// Stops `node` for good and saves the kept groups until `until`, if there is anything to save (N1). The next start
+    /// rejects the snapshot if its journal's clock is beyond `clock_limit_ms`.
     pub(crate) async fn save(self: Arc<Self>, node: &Node, until: Instant, clock_limit_ms: u64) {
-        self.saved.lock().clear();
-        let groups = self.kept_groups(node);
-        let Some(dir) = self.dir.clone().filter(|_| !groups.is_empty()) else { return };
+        let Some(dir) = self.files.as_ref().map(|files| files.dir.clone()) else { return };
+        if !self.keeps_groups() && !self.is_saving_member() {
+            return;
+        }
         node.stop_serving();
-        let member = self.member.finish(node, &groups).await;
-        let (path, saved_at_ms) = (dir.join(FILE_NAME), node.clock().wall_ms());
-        let to_saved = |group| SavedGroup { has_loaded_values: self.saves_loaded_values(&group), group };
-        let groups = Vec::from_iter(groups.into_iter().map(to_saved));
+        let (node, saved_at_ms) = (node.clone(), node.clock().wall_ms());
         let write = move || {
-            let is_from_member = member.is_some();
-            let header = SnapshotHeader { is_from_member, run_id: self.mark_run(&dir)?, saved_at_ms, clock_limit_ms };
-            // A snapshot that another process has left meanwhile lacks this run's changes.
-            let path = dir.join(FILE_NAME);
-            remove_if_present(&path)?;
-            if !is_from_member && read_marker(&dir) != Some(header.run_id) {
-                return Err(io::Error::other("another process has used the data directory: give each node its own"));
-            }
-            let is_unconfirmed = self.member.has_unconfirmed_values();
-            write_snapshot(&path, header, member.as_ref(), &groups, is_unconfirmed, until)?;
-            if !is_from_member {
-                File::open(dir.join(MARKER_NAME))?.sync_all()?;
-            }
-            private_files::sync_directory(&dir)
+            let contents = self.freeze(&node);
+            let has_record = contents.record.as_ref().is_some_and(|it| !it.groups.is_empty() || !it.backlog.is_empty());
+            let is_needed = has_record || !contents.groups.is_empty() || !contents.unopened.is_empty();
+            let files = self.files.as_ref().filter(|_| is_needed);
+            files.map_or(Ok(()), |files| files.write(&contents, saved_at_ms, clock_limit_ms, until))
         };
         let error = match timeout_at(until.max(Instant::now()) + LAST_WRITE_TIME, spawn_blocking(write)).await {
             Ok(Ok(Ok(()))) => return,
@@ -242,101 +241,54 @@ impl Snapshots {
             Ok(Err(error)) => error.into(),
             Err(_) => io::Error::other("the disk did not finish within the drain timeout: raise it"),
         };
-        tracing::error!(path = %path.display(), %error, "the next start may lack entries, because saving them failed");
+        tracing::error!(dir = %dir.display(), %error, "the next start may lack entries, because saving them failed");
     }
 
-    /// Returns the open groups to save. Those without an origin come first, in case time or space runs out.
+    fn freeze(&self, node: &Node) -> SnapshotContents {
+        // After a start that has failed, these include the groups that were open but not loaded.
+        let unopened = mem::take(&mut *self.saved.lock());
+        let mut groups = Vec::new();
+        for group in self.kept_groups(node).iter().filter(|group| !unopened.contains_key(&**group.name())) {
+            match FrozenGroup::new(group, self.saves_loaded_values(group)) {
+                Some(frozen) => groups.push(frozen),
+                None => {
+                    tracing::warn!(group = %group.name(), "the entries are not saved, because their change feed would have a gap")
+                }
+            }
+        }
+        let records = || groups.iter().map(|frozen| (frozen.group().name().clone(), frozen.record())).collect();
+        let record = self.is_saving_member().then(|| node.final_record(records()));
+        SnapshotContents { record, groups, unopened: unopened.into_iter().filter(|(_, it)| it.count() > 0).collect() }
+    }
+
+    /// Returns the open groups to save.
     pub(crate) fn kept_groups(&self, node: &Node) -> Vec<Group> {
         let mut groups = node.groups();
         groups.retain(|group| self.kept.lock().contains_key(&**group.name()));
         groups.retain(|group| !group.cache().is_reproducible() || self.saves_loaded_values(group));
-        groups.sort_by_key(Group::has_origin);
         groups
     }
 
     fn saves_loaded_values(&self, group: &Group) -> bool {
         self.can_keep_any_group() && self.kept.lock().get(&**group.name()).is_some_and(|how| how.is_requested)
     }
+}
 
-    /// Returns this run's ID, and writes a single node's marker the first time.
-    fn mark_run(&self, dir: &Path) -> io::Result<u128> {
-        let mut run_id = self.run_id.lock();
-        if let Some(id) = *run_id {
-            return Ok(id);
+/// Returns the record of the last run. Without one, it discards the `saved` groups too.
+fn take_member_record(saved: &mut BTreeMap<String, Arc<SnapshotReader>>, node: &Node) -> MemberRecord {
+    let Some(header) = saved.values().next().map(|reader| reader.header) else { return MemberRecord::default() };
+    let bytes = saved.remove(MEMBER_BLOCK).and_then(|reader| reader.member_record()).unwrap_or_default();
+    let (name, groups) = (node.name(), saved.keys().map(|group| group.as_str().into()).collect());
+    let record = match header.version {
+        SnapshotVersion::SingleNode => Some(MemberRecord::of_single_node(name, header.saved_at_ms, groups)),
+        SnapshotVersion::ListedMember => {
+            MemberRecord::decode_version_2(&bytes, name, node.min_members() as u32, groups)
         }
-        let mut bits = [0; 16];
-        getrandom::fill(&mut bits).map_err(|error| io::Error::other(error.to_string()))?;
-        let (id, path) = (u128::from_le_bytes(bits), dir.join(MARKER_NAME));
-        private_files::create_directory(dir)?;
-        if self.role == SnapshotRole::SingleNode {
-            remove_if_present(&path)?;
-            let mut marker = private_files::open(&path, File::options().write(true).create_new(true))?;
-            marker.write_all(format!("{MARKER_PREFIX}{id:032x}\n").as_bytes())?;
-        }
-        Ok(*run_id.insert(id))
-    }
-}
-
-fn warn_of_unused_entries(group: &str, reason: &str) {
-    tracing::warn!(group, "the saved entries are not used, because {reason}");
-}
-
-fn removal_error(path: &Path, error: &io::Error) -> Error {
-    let advice = "which must not outlast this start: make its directory writable";
-    Error::new(ErrorKind::Invalid, format!("can't remove {}, {advice}: {error}", path.display()))
-}
-
-/// Opening a pipe or a device could block forever, and a user's own file may have the same name.
-fn has_snapshot_file(dir: &Path) -> bool {
-    let path = dir.join(FILE_NAME);
-    path.is_file() && format::has_magic(&path)
-}
-
-/// Opens the snapshot if it is valid, and then removes its marker. A member's snapshot is left for later.
-fn take_files(dir: &Path, role: SnapshotRole, clock_floor: HybridTime) -> io::Result<BTreeMap<String, SnapshotReader>> {
-    let (path, run_id) = (dir.join(FILE_NAME), read_marker(dir));
-    let check = |header: &SnapshotHeader| match role {
-        SnapshotRole::StaticMember if header.is_from_member => Ok(()),
-        _ if header.is_from_member => Err("the node is no longer a member of a static list"),
-        SnapshotRole::StaticMember | SnapshotRole::None => Err("the node is now a member of a cluster"),
-        // Builds without a consent log leave the marker alone, but each of their runs reserves time in the journal (V2).
-        SnapshotRole::SingleNode if run_id != Some(header.run_id) || clock_floor.wall_ms() > header.clock_limit_ms => {
-            Err("it is not from the node's last run")
-        }
-        SnapshotRole::SingleNode => Ok(()),
+        SnapshotVersion::Member => MemberRecord::decode(&bytes),
     };
-    let mut saved = BTreeMap::new();
-    let has_snapshot = has_snapshot_file(dir) || run_id.is_some() && path.is_file();
-    if has_snapshot {
-        match SnapshotReader::open_all(&path, check) {
-            Ok(groups) => saved = groups,
-            Err(error) => tracing::warn!(path = %path.display(), reason = %error, "the snapshot is not used"),
-        }
-        if role != SnapshotRole::StaticMember
-            && let Err(error) = fs::remove_file(&path)
-        {
-            tracing::warn!(path = %path.display(), %error, "can't remove the snapshot, which no later start will use");
-        }
-    }
-    if run_id.is_some() && !has_snapshot {
-        tracing::warn!(dir = %dir.display(), "the last run left no snapshot, so the groups start empty");
-    }
-    if run_id.is_some() {
-        match fs::remove_file(dir.join(MARKER_NAME)).and_then(|()| private_files::sync_directory(dir)) {
-            Err(error) if !has_snapshot => tracing::warn!(dir = %dir.display(), %error, "can't remove a run's marker"),
-            removed => removed?,
-        }
-    }
-    Ok(saved)
-}
-
-/// Returns the run ID in the marker. The file may also be missing, or be a consent log.
-fn read_marker(dir: &Path) -> Option<u128> {
-    let path = Some(dir.join(MARKER_NAME)).filter(|path| path.is_file())?;
-    let text = String::from_utf8(read_file(path, MARKER_LEN_MAX).ok()?).ok()?;
-    u128::from_str_radix(text.strip_prefix(MARKER_PREFIX)?.trim_end(), 16).ok()
-}
-
-fn remove_if_present(path: &Path) -> io::Result<()> {
-    fs::remove_file(path).or_else(|error| if error.kind() == io::ErrorKind::NotFound { Ok(()) } else { Err(error) })
+    record.unwrap_or_else(|| {
+        tracing::warn!("the snapshot is not used, because its first block is damaged");
+        saved.clear();
+        MemberRecord::default()
+    })
 }

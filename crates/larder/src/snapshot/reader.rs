@@ -1,4 +1,4 @@
-//! [`SnapshotReader`] finds the blocks of each group in a snapshot, and loads them into the group.
+//! [`SnapshotReader`] finds the blocks of each group in a snapshot, and reads them.
 
 use std::{
     collections::BTreeMap,
@@ -17,14 +17,11 @@ use std::{
 use bytes::Bytes;
 use larder_core::{
     Group,
-    internal::{SavedValues, ThawingGroup},
+    internal::{SavedBlocks, SavedEntry, ThawingGroup},
 };
 use tokio::time::Instant;
 
-use super::{
-    format::{BLOCK_HEAD_LEN, END_MARK, HEADER_LEN, SnapshotHeader, peek_block},
-    member_record::MemberRecord,
-};
+use super::format::{BLOCK_HEAD_LEN, END_MARK, HEADER_LEN, SnapshotHeader, empty_block_len, peek_block};
 
 /// The most threads that load one group. Inserts wait for memory, and more threads would wait for each other's locks.
 const LOAD_THREADS_MAX: usize = 4;
@@ -36,7 +33,9 @@ const THREAD_BLOCKS_MIN: usize = 8;
 pub(super) struct SnapshotReader {
     /// Shared by all groups. The file is unlinked, so its space is free once the last of them is dropped.
     file: Arc<File>,
-    header: SnapshotHeader,
+    pub(super) header: SnapshotHeader,
+    /// Whether the wall clock was earlier at the start than at the stop, so that any ttl may be over.
+    has_clock_gone_back: bool,
     /// The offset and the length of each block.
     blocks: Vec<(u64, usize)>,
 }
@@ -45,6 +44,7 @@ impl SnapshotReader {
     /// Returns a reader for each group in the file, if `check` accepts its header.
     pub(super) fn open_all(
         path: &Path,
+        now_ms: u64,
         check: impl FnOnce(&SnapshotHeader) -> Result<(), &'static str>,
     ) -> io::Result<BTreeMap<String, Self>> {
         let (file, mut head) = (Arc::new(File::open(path)?), [0; HEADER_LEN]);
@@ -61,8 +61,10 @@ impl SnapshotReader {
                 }
                 return Ok(groups);
             };
-            let new = || Self { file: file.clone(), header, blocks: Vec::new() };
-            groups.entry(group.to_owned()).or_insert_with(new).blocks.push((offset, len));
+            let has_clock_gone_back = now_ms < header.saved_at_ms;
+            let new = || Self { file: file.clone(), header, has_clock_gone_back, blocks: Vec::new() };
+            let blocks = &mut groups.entry(group.to_owned()).or_insert_with(new).blocks;
+            blocks.extend((len != empty_block_len(group)).then_some((offset, len)));
             offset += len as u64;
         }
     }
@@ -72,25 +74,26 @@ impl SnapshotReader {
         self.file.read_exact_at(&mut block, offset).ok().map(|()| block.into())
     }
 
-    /// Reads the first block as a member's record, unless it is damaged.
-    pub(super) fn member_record(&self) -> Option<MemberRecord> {
+    /// Returns a member's record from the first block, unless that is damaged.
+    pub(super) fn member_record(&self) -> Option<Vec<u8>> {
         let &(offset, len) = self.blocks.first()?;
         let block = self.read_block(offset, len)?;
         let (record, _) = self.header.open_block(&block)?;
-        MemberRecord::decode(record)
+        Some(record.to_vec())
     }
 
-    /// Loads the entries into `group`, unless they came from another origin. A snapshot holds no removals, so a
+    /// Returns whether the group has no origin, and a value that has not expired.
+    pub(super) fn has_values(&self, now_ms: u64) -> bool {
+        let blocks: &dyn SavedBlocks = self;
+        blocks.try_for_each(|entry| if is_expired(entry, now_ms) { Ok(()) } else { Err(()) }).is_err()
+    }
+
+    /// Loads the entries into a single node's `group`, unless they came from another origin. A snapshot holds no removals, so a
     /// damaged block costs only its own entries.
-    pub(super) fn load(
-        &self,
-        group: &Group,
-        arrival: Option<&SavedValues>,
-        older_origins: &[Vec<u8>],
-    ) -> Result<(), &'static str> {
+    pub(super) fn load(&self, group: &Group, older_origins: &[Vec<u8>]) -> Result<(), &'static str> {
         let began = Instant::now();
         let origin = group.origin().identity();
-        let thawing = ThawingGroup::new(group, arrival, self.header.saved_at_ms)?;
+        let thawing = ThawingGroup::new(group, self.header.saved_at_ms)?;
         let (next, damaged, has_other_origin) = (AtomicUsize::new(0), AtomicUsize::new(0), AtomicBool::new(false));
         let load_blocks = || {
             while !has_other_origin.load(Relaxed)
@@ -128,4 +131,24 @@ impl SnapshotReader {
         tracing::info!(group = %group.name(), entries = stats.items, evicted = stats.evictions.capacity, ms, "restarted warm");
         Ok(())
     }
+}
+
+impl SavedBlocks for SnapshotReader {
+    fn count(&self) -> usize {
+        self.blocks.len()
+    }
+
+    fn read(&self, index: usize, visit: &mut dyn FnMut(&SavedEntry<'_>)) {
+        let block = self.blocks.get(index).and_then(|&(offset, len)| self.read_block(offset, len));
+        let Some((origin, entries)) = block.as_ref().and_then(|block| self.header.open_block(block)) else {
+            return tracing::warn!("a part of the snapshot is damaged: its entries are lost");
+        };
+        if origin.is_empty() {
+            entries.filter(|entry| entry.expiry_ms.is_none() || !self.has_clock_gone_back).for_each(|it| visit(&it));
+        }
+    }
+}
+
+pub(super) fn is_expired(entry: &SavedEntry<'_>, now_ms: u64) -> bool {
+    entry.expiry_ms.is_some_and(|(_, keep_until)| keep_until <= now_ms)
 }

@@ -4,15 +4,19 @@ use std::{
     fs::File,
     io::{self, Write},
     path::Path,
+    sync::Arc,
 };
 
-use larder_core::{Group, internal::FrozenGroup};
+use larder_core::{
+    Group,
+    internal::{FrozenGroup, MemberRecord, PAGE_ENTRIES_MAX, SavedBlocks, SavedEntry},
+};
 use larder_net::private_files;
 use tokio::time::Instant;
 
 use super::{
     format::{END_MARK, MEMBER_BLOCK, SnapshotHeader, put_entry, start_block},
-    member_record::MemberRecord,
+    reader::{SnapshotReader, is_expired},
 };
 
 /// A block ends with the first entry beyond this length. It then still fits in a core's cache for its checksum.
@@ -21,39 +25,23 @@ const BLOCK_LEN: usize = 256 << 10;
 /// How much a snapshot gives back when it has filled the disk, so that the journal can close and open again.
 const DISK_RESERVE: u64 = 16 << 20;
 
-/// A group to save.
-pub(super) struct SavedGroup {
-    pub(super) group: Group,
-    /// Whether the values that were loaded or filled in are saved too.
-    pub(super) has_loaded_values: bool,
+/// What a stopping node saves.
+pub(super) struct SnapshotContents {
+    pub(super) record: Option<MemberRecord>,
+    pub(super) groups: Vec<FrozenGroup>,
+    /// The groups of the last snapshot that this run has not opened.
+    pub(super) unopened: Vec<(String, Arc<SnapshotReader>)>,
 }
 
-/// Writes `groups` to a new file. After an error the file keeps the blocks that it has.
+/// Writes a new file. After an error it keeps the blocks that it has.
 pub(super) fn write_snapshot(
     path: &Path,
     header: SnapshotHeader,
-    member: Option<&MemberRecord>,
-    groups: &[SavedGroup],
-    is_unconfirmed: bool,
+    contents: &SnapshotContents,
     until: Instant,
 ) -> io::Result<()> {
     let file = private_files::open(path, File::options().write(true).create_new(true))?;
-    let write = || {
-        (&file).write_all(&header.encode())?;
-        if let Some(record) = member {
-            let mut block = Vec::new();
-            start_block(&mut block, MEMBER_BLOCK, &record.encode());
-            header.finish_block(&mut block);
-            (&file).write_all(&block)?;
-        }
-        // Compressed values take several times their memory here, and must not cost other groups the time or the space.
-        let mut groups = Vec::from_iter(groups);
-        groups.sort_by_cached_key(|saved| saved.group.store_stats().saved_bytes > 0);
-        groups.iter().try_for_each(|group| write_group(&file, header, group, is_unconfirmed, until))?;
-        (&file).write_all(&END_MARK)?;
-        file.sync_all()
-    };
-    let written = write();
+    let written = write_contents(&file, header, contents, until);
     if written.as_ref().is_err_and(|error| error.kind() != io::ErrorKind::TimedOut) {
         let len = file.metadata()?.len();
         file.set_len(len - DISK_RESERVE.min(len / 2))?;
@@ -61,49 +49,80 @@ pub(super) fn write_snapshot(
     written
 }
 
-fn write_group(
+/// What would be missed most comes first, in case time or space runs out.
+fn write_contents(
     mut file: &File,
     header: SnapshotHeader,
-    SavedGroup { group, has_loaded_values }: &SavedGroup,
-    is_unconfirmed: bool,
+    contents: &SnapshotContents,
     until: Instant,
 ) -> io::Result<()> {
-    let name = group.name();
-    let origin = &group.origin().identity();
-    let Some(mut frozen) = FrozenGroup::new(group) else {
-        tracing::warn!(group = %name, "the entries are not saved, because their change feed would have a gap");
-        return Ok(());
-    };
-    if *has_loaded_values {
-        frozen.include_loaded_values();
+    let blocks = |group: &str, origin: Vec<u8>| BlockWriter::new(file, header, (group.to_owned(), origin), until);
+    let blocks_of = |group: &Group| blocks(group.name(), group.origin().identity());
+    file.write_all(&header.encode())?;
+    if let Some(record) = &contents.record {
+        blocks(MEMBER_BLOCK, record.encode()).write_block()?;
     }
-    if is_unconfirmed {
-        frozen.include_unclaimed_slots();
+    // Compressed values take several times their memory here.
+    let mut groups = Vec::from_iter(&contents.groups);
+    groups.sort_by_cached_key(|frozen| (frozen.group().store_stats().saved_bytes > 0, frozen.group().has_origin()));
+    for frozen in &groups {
+        let mut writer = blocks_of(frozen.group());
+        frozen.visit_own(|entry| writer.add(entry))?;
+        writer.write_block()?;
+        tracing::info!(group = %frozen.group().name(), entries = writer.total, "saved the entries for a warm restart");
     }
-    let (mut block, mut entries) = (Vec::with_capacity(2 * BLOCK_LEN), 0_u64);
-    let mut write_block = |block: &mut Vec<u8>| {
-        header.finish_block(block);
-        file.write_all(block)?;
-        start_block(block, name, origin);
-        io::Result::Ok(())
-    };
-    start_block(&mut block, name, origin);
-    let (mut has_more, mut written) = (true, Ok(()));
-    while has_more && written.is_ok() {
-        has_more = frozen.next_batch(|entry| {
-            if written.is_err() {
-                return;
-            }
-            entries += u64::from(put_entry(&mut block, entry));
-            if block.len() >= BLOCK_LEN {
-                written = write_block(&mut block).and_then(|()| check_time(until));
-            }
-        });
+    for (name, reader) in &contents.unopened {
+        let (mut writer, saved): (_, &dyn SavedBlocks) = (blocks(name, Vec::new()), &**reader);
+        saved.try_for_each(|entry| if is_expired(entry, header.saved_at_ms) { Ok(()) } else { writer.add(entry) })?;
+        writer.write_block()?;
+        tracing::info!(group = name, entries = writer.total, "kept the saved entries of a group that was not open");
     }
-    written?;
-    write_block(&mut block)?;
-    tracing::info!(group = %name, entries, "saved the entries for a warm restart");
-    Ok(())
+    for frozen in groups.iter().filter(|frozen| frozen.group().copies().is_some()) {
+        let mut writer = blocks_of(frozen.group());
+        frozen.visit_copies(|entry| writer.add(entry))?;
+        writer.write_block()?;
+    }
+    file.write_all(&END_MARK)?;
+    file.sync_all()
+}
+
+/// Writes the blocks of one group.
+struct BlockWriter<'a> {
+    file: &'a File,
+    header: SnapshotHeader,
+    group: String,
+    origin: Vec<u8>,
+    until: Instant,
+    block: Vec<u8>,
+    /// How many entries the block has, and how many the group has so far.
+    count: usize,
+    total: usize,
+}
+
+impl<'a> BlockWriter<'a> {
+    fn new(file: &'a File, header: SnapshotHeader, (group, origin): (String, Vec<u8>), until: Instant) -> Self {
+        let mut block = Vec::with_capacity(2 * BLOCK_LEN);
+        start_block(&mut block, &group, &origin);
+        Self { file, header, group, origin, until, block, count: 0, total: 0 }
+    }
+
+    /// A block has no more entries than a page, so that a member reads it only once for each owner.
+    fn add(&mut self, entry: &SavedEntry<'_>) -> io::Result<()> {
+        self.count += usize::from(put_entry(&mut self.block, entry));
+        if self.block.len() < BLOCK_LEN && self.count < PAGE_ENTRIES_MAX {
+            return Ok(());
+        }
+        self.write_block()?;
+        check_time(self.until)
+    }
+
+    fn write_block(&mut self) -> io::Result<()> {
+        self.header.finish_block(&mut self.block);
+        self.file.write_all(&self.block)?;
+        self.total += std::mem::take(&mut self.count);
+        start_block(&mut self.block, &self.group, &self.origin);
+        Ok(())
+    }
 }
 
 fn check_time(until: Instant) -> io::Result<()> {

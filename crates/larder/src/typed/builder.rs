@@ -302,7 +302,7 @@ impl<'a, K: GroupKey, V: Send + 'static, C> GroupOfBuilder<'a, K, V, C> {
         self.with(|group| group.hard_timeout(timeout))
     }
 
-    /// Sets whether a single node keeps the entries through a restart, as [`GroupBuilder::warm_restart`] describes.
+    /// Sets whether the node keeps the entries through a restart, as [`GroupBuilder::warm_restart`] describes.
     pub fn warm_restart(self, is_enabled: bool) -> Self {
         self.with(|group| group.warm_restart(is_enabled))
     }

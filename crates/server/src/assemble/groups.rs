@@ -182,18 +182,14 @@ impl DaemonGroups {
             }
             (WriteMode::None, _) | (_, None) => OriginWrites::None,
         };
-        let group = self.node.core().open_group_with(
-            name,
-            self.settings_of(name, config),
-            loader.map(wrap_loader),
-            writes,
-            None,
-        )?;
+        let (core, settings) = (self.node.core(), self.settings_of(name, config));
+        let group = self.node.snapshots().open_group(core, name, self.how_kept(name, config), |prepare| {
+            core.open_group_with(name, settings, loader.map(wrap_loader), writes, prepare)
+        })?;
         if let Some(changes) = changes {
             hosted.tasks.spawn(async move { match group.follow_feed(changes).await {} }.boxed());
         }
         hosted.watch_rejection(name, &self.rejections);
-        self.set_warm_restart(name, config);
         self.origins.lock().insert(name.to_owned(), hosted);
         Ok(())
     }
@@ -201,17 +197,17 @@ impl DaemonGroups {
     /// Replaces all settings of the open group `name`.
     pub(crate) fn update(&self, name: &str, config: &GroupSection) -> Result<(), Error> {
         self.node.core().group(name)?.parts().update_config(|settings| *settings = self.settings_of(name, config))?;
-        self.set_warm_restart(name, config);
+        match self.how_kept(name, config) {
+            Some(how) => self.node.snapshots().keep(name, how),
+            None => self.node.snapshots().forget(name),
+        }
         Ok(())
     }
 
-    fn set_warm_restart(&self, name: &str, config: &GroupSection) {
-        if self.started_with.restarts_warm(name, config) {
-            let older_origins = older_snapshots::origin_identities(config);
-            self.node.snapshots().keep(name, KeptGroup { older_origins, is_requested: config.warm_restart.is_some() });
-        } else {
-            self.node.snapshots().forget(name);
-        }
+    fn how_kept(&self, name: &str, config: &GroupSection) -> Option<KeptGroup> {
+        let is_requested = config.warm_restart.is_some();
+        let how = || KeptGroup { older_origins: older_snapshots::origin_identities(config), is_requested };
+        self.started_with.restarts_warm(name, config).then(how)
     }
 
     fn settings_of(&self, name: &str, config: &GroupSection) -> GroupConfig {

@@ -346,7 +346,7 @@ section! {
         /// The source that missing values are loaded from.
         origin: OriginConfig = OriginTable, Default("{ kind = \"none\" }");
         /// Whether the node [keeps the group's entries](../operating/deploys.md#warm-restarts) in `node.data_dir` through a
-        /// clean stop. A single node can keep any group, and a static member those with neither an origin nor copies.
+        /// clean stop. A single node can keep any group, and a member of a cluster those without an origin.
         /// Filled values are kept only if a single node states `true`.
         warm_restart: Option<bool> = Boolean, Optional("`true` for a group without an origin, except for the proxy's pages"), live;
         /// How many nodes keep each value. With 2, a write is acknowledged once a second node has it in memory, so that

@@ -194,16 +194,13 @@ impl Settings {
                 Err("with a change feed, because the changes during a stop would be missed")
             }
             DiscoveryKind::None => Ok(()),
-            DiscoveryKind::Static if self.node.transport == PeerProtocol::Http => {
+            _ if self.node.transport == PeerProtocol::Http => {
                 Err("in a cluster whose nodes speak HTTP, because they can't tell who has owned a key")
             }
-            DiscoveryKind::Static if group.copies > 1 || !self.has_only_copy(name, group) => {
-                Err("on a static member, which saves only the values that have neither an origin nor a copy")
+            _ if !self.has_only_copy(name, group) => {
+                Err("in a cluster, whose members save only the values that can't be loaded again")
             }
-            DiscoveryKind::Static => Ok(()),
-            DiscoveryKind::Dns | DiscoveryKind::Gossip | DiscoveryKind::Etcd | DiscoveryKind::Consul => {
-                Err("in a cluster, where the handoff covers a restart, and copies = 2 also a crash")
-            }
+            _ => Ok(()),
         }
     }
 

@@ -65,7 +65,7 @@ impl KeyLayout {
         }
     }
 
-    fn peer_name(self, name: &Arc<str>) -> Arc<str> {
+    pub(crate) fn peer_name(self, name: &Arc<str>) -> Arc<str> {
         match self {
             Self::Sharded => name.clone(),
             Self::Unsharded => format!("{{{name}}}").into(),

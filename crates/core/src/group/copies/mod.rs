@@ -28,6 +28,7 @@ mod refill;
 mod removals;
 mod restore;
 mod routes;
+mod saving;
 mod sender;
 mod stores;
 mod stream;
@@ -38,7 +39,6 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 
-pub(super) use self::confirmation::{CopyBatch, UnconfirmedWrite};
 use self::{
     backup::LocalBackup,
     history::SlotHistory,
@@ -46,6 +46,10 @@ use self::{
     outbox::{ChangedKey, CopyCause, CopyOutbox, CopyProgress},
     sender::CopySender,
     tenures::SlotTenures,
+};
+pub(super) use self::{
+    confirmation::{CopyBatch, UnconfirmedWrite},
+    saving::FrozenCopies,
 };
 use super::{
     cache::LocalCache,

@@ -4,6 +4,7 @@
 
 use std::{sync::Arc, time::Duration};
 
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use super::{
@@ -104,20 +105,32 @@ async fn receive(parts: Arc<CopyParts>, id: ArrivalId, term: Version, releaser: 
             }
         }
     }
+    // Saved values may be complete, so a partial copy of a withheld slot waits until there are none (N4).
+    let last_resorts = Mutex::new(Vec::new());
     let restore = |copy: UsableCopy| {
-        let purpose = if copy.lacks_values { Purpose::PartialRestore } else { Purpose::Restore };
-        parts.start_fill(id, &copy.slots, copy.source, purpose);
+        if !copy.lacks_values {
+            return parts.start_fill(id, &copy.slots, copy.source, Purpose::Restore);
+        }
+        last_resorts.lock().push(copy);
+        parts.start_partial_fills(id, &mut last_resorts.lock());
     };
     let had_values = find_copies(&parts, id, term, restore).await;
-    if !had_values.is_disjoint(&parts.contents.arriving(id)) {
-        parts.check_not_replaced().await;
+    // Each fill has taken its slots out of the arrival, so the remaining ones have no copy. A withheld one may yet get
+    // saved values (N4), and its next owner looks for those itself.
+    loop {
+        let mut changes = parts.contents.changes();
+        let opened = parts.contents.arriving(id).difference(&parts.contents.withheld());
+        parts.start_partial_fills(id, &mut last_resorts.lock());
+        parts.start_empty(id, &opened, &had_values).await;
+        let withheld = parts.contents.arriving(id).intersection(&parts.contents.withheld());
+        parts.end_tenure(&withheld.intersection(&parts.contents.released()), |_| {});
+        if parts.contents.arriving(id).is_empty() {
+            parts.end_arrival(id);
+            return;
+        }
+        // Cannot fail, because `parts` owns the sender.
+        drop(changes.changed().await);
     }
-    // Each fill has taken its slots out of the arrival, so the remaining ones have no copy.
-    let empty = parts.contents.arriving(id);
-    let dropped = parts.history.lock().take_dropped(&empty);
-    let lost = had_values.union(&dropped).intersection(&empty);
-    parts.report_loss(&lost, "no current copy of them is left, since several nodes have failed or were cut off");
-    parts.end_arrival(id);
 }
 
 impl CopyParts {
@@ -125,6 +138,29 @@ impl CopyParts {
         let slots = self.contents.end_arrival(id, |key| self.cache.slot_of(key));
         self.history.lock().take_dropped(&slots);
         slots
+    }
+
+    /// Takes the slots that are not withheld out of `copies`, and begins to fill them.
+    fn start_partial_fills(self: &Arc<Self>, id: ArrivalId, copies: &mut Vec<UsableCopy>) {
+        let withheld = self.contents.withheld();
+        for copy in copies.iter_mut().filter(|copy| !copy.slots.difference(&withheld).is_empty()) {
+            self.start_fill(id, &copy.slots.difference(&withheld), copy.source.clone(), Purpose::PartialRestore);
+            copy.slots = copy.slots.intersection(&withheld);
+        }
+        copies.retain(|copy| !copy.slots.is_empty());
+    }
+
+    /// Serves those of `slots` that are left of an arrival, and reports them as lost if they have had values.
+    async fn start_empty(&self, id: ArrivalId, slots: &SlotSet, had_values: &SlotSet) {
+        let empty = self.contents.arriving(id).intersection(slots);
+        if !had_values.is_disjoint(&empty) {
+            self.check_not_replaced().await;
+        }
+        let empty = empty.intersection(&self.contents.arriving(id));
+        let dropped = self.history.lock().take_dropped(&empty);
+        let lost = had_values.union(&dropped).intersection(&empty);
+        self.report_loss(&lost, "no current copy of them is left, since several nodes have failed or were cut off");
+        self.contents.end_part_of_arrival(id, &empty, |key| self.cache.slot_of(key));
     }
 
     /// Called before values are given up. If this node was paused or cut off, they may be safe on a node that has

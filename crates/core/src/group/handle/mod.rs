@@ -5,7 +5,6 @@
 mod gets;
 pub(crate) mod largest;
 mod reports;
-pub(crate) mod saved_values;
 pub(crate) mod snapshot;
 pub(crate) mod spans;
 pub(crate) mod sweep;
@@ -30,6 +29,7 @@ use super::{
     origin_calls::OriginCalls,
     parts::{GroupParts, GroupWriteMode},
     read::{GetServer, LoadLocks, ReadPath},
+    saved::GroupSaving,
     scan::KeyScanner,
     ticket_calls::TicketCalls,
     unreadable::Substitutes,
@@ -222,6 +222,10 @@ impl Group {
 
     pub fn fills(&self) -> Result<&Arc<FillPath>, Error> {
         self.0.paths.fills.as_ref().ok_or_else(needless_ticket_error)
+    }
+
+    pub fn saving(&self) -> &GroupSaving {
+        &self.0.parts.saving
     }
 
     pub(crate) fn merger(&self) -> Option<&SplitMerger> {

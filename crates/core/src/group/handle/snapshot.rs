@@ -1,15 +1,18 @@
 //! Exports a group's entries at a clean shutdown, and restores them at the next start (N1, N3).
 //!
 //! This module decides which entries stay valid. The `larder` crate keeps them in a file, and makes sure that the node
-//! has not run between the export and the restore.
+//! has not run between the export and the restore. A member of a cluster restores its entries through `group/saved/`.
 
 use std::{collections::HashSet, time::Duration};
 
-use super::{Group, saved_values::SavedValues};
+use super::Group;
 use crate::{
-    Key, Moment, Value, Version,
+    Key, Moment,
+    group::copies::FrozenCopies,
+    message::{GroupRecord, SavedView},
     placement::{Slot, SlotSet},
-    store::{ConditionalInsert, EvictionRank, Hottest, Meta, Provenance, Tier},
+    ports::saved_blocks::SavedEntry,
+    store::{ConditionalInsert, EvictionRank, Hottest, MemoryStore, Meta, Provenance, Tier},
     support::{Rule, is_enabled},
     types::{HybridTime, Now},
 };
@@ -18,88 +21,103 @@ use crate::{
 /// every client repeats them. This covers a reboot, and dropping such values costs only their loads.
 const DOWNTIME_MAX: Duration = Duration::from_secs(600);
 
-/// An entry in a form that outlasts its process.
-#[derive(Clone, PartialEq, Debug)]
-pub struct SavedEntry<'a> {
-    /// The entry's key.
-    pub key: &'a [u8],
-    /// `None` for a cached "not found".
-    pub value: Option<Value>,
-    /// The value's version.
-    pub version: Version,
-    /// When the value's load started.
-    pub load_start: HybridTime,
-    /// When the entry becomes stale and when it is removed, in milliseconds of the wall clock. `None` means never.
-    pub expiry_ms: Option<(u64, u64)>,
-    /// The entry's place in the order of eviction.
-    pub rank: EvictionRank,
-}
-
-/// A scan of a group that acknowledges no more changes.
-pub struct FrozenGroup<'a> {
-    group: &'a Group,
+/// A group that acknowledges no more changes.
+pub struct FrozenGroup {
+    group: Group,
     /// The keys of writes that the origin or the journal may still take.
     committing: HashSet<Key>,
-    /// The slots whose entries are outdated, or still here after a handoff.
-    released: SlotSet,
+    /// The slots that no peer has taken over, and whose entries are current.
+    own: SlotSet,
+    copies: FrozenCopies,
+    view: SavedView,
     /// Whether loaded and filled values are saved too. Their invalidations fail while the node is down.
     has_loaded_values: bool,
-    scan: Hottest,
     now: Now,
 }
 
-impl<'a> FrozenGroup<'a> {
-    /// Starts the scan. The group's node must have [stopped serving](crate::Node::stop_serving).
+impl FrozenGroup {
+    /// Freezes a group whose node has [stopped serving](crate::Node::stop_serving).
     ///
     /// Returns `None` if the group follows a change feed, because nobody hears the changes while the node is down (T3).
     #[must_use]
-    pub fn new(group: &'a Group) -> Option<Self> {
+    pub fn new(group: &Group, has_loaded_values: bool) -> Option<Self> {
         let parts = &group.0.parts;
         if is_enabled(Rule::N1) {
             parts.marks.freeze();
         }
         // This locks every key, so it also waits for the writes that passed their final check just before the stop.
         let committing = parts.cache.loads().committing_keys(|_| true).into_iter().collect();
-        let (scan, now) = (Hottest::in_any_order(), parts.cluster.identity().now());
-        let unclaimed = parts.ownership.unclaimed();
-        let current = unclaimed.difference(&parts.ownership.slots().purging(&unclaimed));
-        let released = Slot::all().collect::<SlotSet>().difference(&current);
-        group.feed().is_connected().is_none().then_some(Self {
-            group,
-            committing,
-            released,
-            has_loaded_values: false,
-            scan,
-            now,
-        })
+        let (view, now) = (parts.cluster.saved_view(), parts.cluster.identity().now());
+        let held = parts.ownership.unclaimed().difference(&parts.moves.contents.freeze_withheld());
+        let own = held.difference(&parts.ownership.slots().purging(&held));
+        let arriving = parts.cache.slots_in_use(&parts.moves.receiving(&own));
+        if !arriving.is_empty() && !group.has_origin() {
+            tracing::error!(group = %group.name(), slots = arriving.len(), "values that were still arriving are lost: raise the drain timeout");
+        }
+        let (_, unused) = parts.saving.unused_values();
+        let others = Slot::all().collect::<SlotSet>().difference(&own).difference(&unused);
+        let copies = group.copies().map(|copies| copies.freeze(&others, &view)).unwrap_or_default();
+        let frozen = Self { group: group.clone(), committing, own, copies, view, has_loaded_values, now };
+        group.feed().is_connected().is_none().then_some(frozen)
     }
 
-    /// Also includes the values that were loaded or filled in, which may be outdated by the next start.
-    pub fn include_loaded_values(&mut self) {
-        self.has_loaded_values = true;
+    /// Returns the group.
+    #[must_use]
+    pub fn group(&self) -> &Group {
+        &self.group
     }
 
-    /// Also includes the slots that the node has not claimed, for a member whose saved values were never confirmed (N4).
-    pub fn include_unclaimed_slots(&mut self) {
-        self.released.remove_all(self.group.0.parts.cluster.view().own_slots());
+    /// Returns what a member saves beside the entries (N4).
+    #[must_use]
+    pub fn record(&self) -> GroupRecord {
+        self.group.saving().final_record(self.view.clone(), self.own.clone(), self.copies.saved.clone())
     }
 
-    /// Passes the next few hundred entries to `visit`. Returns `false` after the last.
-    pub fn next_batch(&mut self, mut visit: impl FnMut(&SavedEntry<'_>)) -> bool {
-        let (store, now) = (self.group.cache().store(), self.now);
+    /// Passes the entries that this node answers for to `visit`, until that fails. They include those of its last
+    /// snapshot that are still waiting for their owner.
+    ///
+    /// # Errors
+    ///
+    /// Returns the first error of `visit`.
+    pub fn visit_own<E>(&self, mut visit: impl FnMut(&SavedEntry<'_>) -> Result<(), E>) -> Result<(), E> {
+        let cache = self.group.cache();
+        self.scan(cache.store(), &self.own.union(&self.copies.parked), &mut visit)?;
+        let (Some(blocks), unused) = self.group.saving().unused_values() else { return Ok(()) };
+        let is_unused = |entry: &SavedEntry<'_>| unused.contains(Slot::of(cache.peer_name(), entry.key));
+        blocks.try_for_each(|entry| if is_unused(entry) { visit(entry) } else { Ok(()) })
+    }
+
+    /// Like [`visit_own`](Self::visit_own), for the second copies that this node holds. Call it afterwards, because
+    /// parked values may be moving to their store.
+    ///
+    /// # Errors
+    ///
+    /// Returns the first error of `visit`.
+    pub fn visit_copies<E>(&self, mut visit: impl FnMut(&SavedEntry<'_>) -> Result<(), E>) -> Result<(), E> {
+        self.group.copies().map_or(Ok(()), |copies| self.scan(copies.held_store(), &self.copies.held, &mut visit))
+    }
+
+    fn scan<E>(
+        &self,
+        store: &MemoryStore,
+        slots: &SlotSet,
+        visit: &mut impl FnMut(&SavedEntry<'_>) -> Result<(), E>,
+    ) -> Result<(), E> {
+        let (mut scan, now) = (Hottest::in_any_order(), self.now);
         let millis = |time: Duration| time.as_millis() as u64;
         let to_wall =
             |at: Moment| (now.wall_ms + millis(at.since(now.moment))).saturating_sub(millis(now.moment.since(at)));
-        for (hit, rank) in store.next_ranked(&mut self.scan, usize::MAX, now.moment, |_| true) {
-            let (key, Meta { slot, tier, version, load_start, fresh_until, keep_until }) = (hit.key(), hit.meta());
-            let is_own = tier == Tier::Main && !self.released.contains(slot);
-            let is_wanted = self.has_loaded_values || hit.was_put();
-            if is_own && is_wanted && !self.committing.contains(key) && !has_record(self.group, key) {
-                let expiry_ms = (fresh_until != Moment::NEVER).then(|| (to_wall(fresh_until), to_wall(keep_until)));
-                visit(&SavedEntry { key, value: hit.clone().into_value(), version, load_start, expiry_ms, rank });
+        while !scan.is_at_end() && !slots.is_empty() {
+            for (hit, rank) in store.next_ranked(&mut scan, usize::MAX, now.moment, |slot| slots.contains(slot)) {
+                let (key, Meta { tier, version, load_start, fresh_until, keep_until, .. }) = (hit.key(), hit.meta());
+                let is_wanted = tier == Tier::Main && (self.has_loaded_values || hit.was_put());
+                if is_wanted && !self.committing.contains(key) && !has_record(&self.group, key) {
+                    let expiry_ms = (fresh_until != Moment::NEVER).then(|| (to_wall(fresh_until), to_wall(keep_until)));
+                    visit(&SavedEntry { key, value: hit.clone().into_value(), version, load_start, expiry_ms, rank })?;
+                }
             }
         }
-        !self.scan.is_at_end()
+        Ok(())
     }
 }
 
@@ -109,11 +127,9 @@ fn has_record(group: &Group, key: &[u8]) -> bool {
     group.cache().writes_behind() && Key::copy_from(key).is_ok_and(|key| journal.newest_version(&key).is_some())
 }
 
-/// A group that takes saved entries.
+/// A single node's group that takes saved entries. No request may reach it yet.
 pub struct ThawingGroup<'a> {
     group: &'a Group,
-    /// Without this, no request may reach the group yet.
-    arrival: Option<&'a SavedValues>,
     now: Now,
     is_downtime_known: bool,
 }
@@ -124,7 +140,7 @@ impl<'a> ThawingGroup<'a> {
     /// # Errors
     ///
     /// Returns the reason if all of them may be stale.
-    pub fn new(group: &'a Group, arrival: Option<&'a SavedValues>, saved_at_ms: u64) -> Result<Self, &'static str> {
+    pub fn new(group: &'a Group, saved_at_ms: u64) -> Result<Self, &'static str> {
         let now = group.0.parts.cluster.identity().now();
         if now.wall_ms < saved_at_ms && is_enabled(Rule::N3) {
             // The keys that are not restored had versions too.
@@ -135,7 +151,7 @@ impl<'a> ThawingGroup<'a> {
             Some(downtime) if group.has_origin() && downtime > DOWNTIME_MAX => {
                 Err("the node was down for so long that it may have missed invalidations")
             }
-            downtime => Ok(Self { group, arrival, now, is_downtime_known: downtime.is_some() }),
+            downtime => Ok(Self { group, now, is_downtime_known: downtime.is_some() }),
         }
     }
 
@@ -194,17 +210,10 @@ impl<'a> ThawingGroup<'a> {
         let meta = Meta { slot, tier: Tier::Main, version, load_start, fresh_until, keep_until };
         let is_loaded = cache.has_origin() || value.is_none() || matches!(rank, EvictionRank::S3Fifo { .. });
         let provenance = if is_loaded { Provenance::Loaded } else { Provenance::Put };
-        let mut is_stored = false;
-        let mut store = || {
-            let inserted = cache.store().insert_newer_as(key, value.as_ref(), provenance, &meta, now.moment);
-            is_stored = matches!(inserted, ConditionalInsert::Stored);
-            if is_stored {
-                cache.store().restore_rank(key, rank, now.moment);
-            }
-        };
-        match self.arrival {
-            Some(arrival) => arrival.store_if_current(key, version, slot, store),
-            None => store(),
+        let inserted = cache.store().insert_newer_as(key, value.as_ref(), provenance, &meta, now.moment);
+        let is_stored = matches!(inserted, ConditionalInsert::Stored);
+        if is_stored {
+            cache.store().restore_rank(key, rank, now.moment);
         }
         is_stored
     }
@@ -218,9 +227,8 @@ mod tests {
 
     use super::*;
     use crate::{
-        GroupConfig, LoadError, LoadRequest, Loaded, Loader, Member, Members, Node, NodeConfig, Ring,
+        GroupConfig, LoadError, LoadRequest, Loaded, Loader, Member, Members, Node, NodeConfig, Ring, Value, Version,
         group::TIMEOUT_DEFAULT,
-        message::{InvalidationTarget, PendingInvalidation},
         support::without_rule,
         testing::{clock::TokioClock, fake_peer::FakeNetwork},
     };
@@ -250,25 +258,10 @@ mod tests {
     async fn without_n1_an_invalidation_is_acknowledged_after_the_scan() {
         let is_acknowledged = || {
             let group = lone_group();
-            assert!(FrozenGroup::new(&group).is_some());
+            assert!(FrozenGroup::new(&group, false).is_some());
             is_invalidation_acknowledged(&group)
         };
         assert_eq!([None, Some(Rule::N1)].map(|rule| without_rule(rule, is_acknowledged)), [false, true]);
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn saved_invalidation_applies_although_it_is_no_longer_pending() {
-        let is_restored = |invalidated_key: &[u8]| {
-            let group = lone_group();
-            let saved_at_ms = group.node().clock().wall_ms();
-            let time = HybridTime::from_bits(saved_at_ms << 16);
-            let target = InvalidationTarget::Key(Key::copy_from(invalidated_key).unwrap());
-            let invalidation = PendingInvalidation { target, cutoff: time, cutoff_max: time, age: Duration::ZERO };
-            let values = SavedValues::expect(&group, [&invalidation]);
-            ThawingGroup::new(&group, Some(&values), saved_at_ms).unwrap().restore([entry_from(time)].into_iter());
-            group.cache().store().peek(b"k", group.cache().now()).is_some()
-        };
-        assert_eq!([is_restored(b"k"), is_restored(b"other")], [false, true]);
     }
 
     #[tokio::test(start_paused = true)]
@@ -290,7 +283,7 @@ mod tests {
         let put = entry_from(HybridTime::from_bits(saved_at_ms << 16));
         let load_start = HybridTime::from_bits((saved_at_ms - 1) << 16);
         let loaded = SavedEntry { key: b"loaded", load_start, ..put.clone() };
-        ThawingGroup::new(&group, None, saved_at_ms).unwrap().restore_older_snapshot([put, loaded].into_iter());
+        ThawingGroup::new(&group, saved_at_ms).unwrap().restore_older_snapshot([put, loaded].into_iter());
         let is_cached = |key: &[u8]| group.cache().store().peek(key, group.cache().now()).is_some();
         assert_eq!([is_cached(b"k"), is_cached(b"loaded")], [false, true]);
     }
@@ -301,7 +294,7 @@ mod tests {
             let group = lone_group();
             let saved_at_ms = group.node().clock().wall_ms() + 5_000;
             let entry = entry_from(HybridTime::from_bits(saved_at_ms << 16));
-            ThawingGroup::new(&group, None, saved_at_ms).unwrap().restore([entry].into_iter());
+            ThawingGroup::new(&group, saved_at_ms).unwrap().restore([entry].into_iter());
             let is_cached = || group.cache().store().peek(b"k", group.cache().now()).is_some();
             assert!(is_cached() && is_invalidation_acknowledged(&group));
             is_cached()

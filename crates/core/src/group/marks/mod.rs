@@ -300,6 +300,12 @@ impl GroupMarks {
         (page, None)
     }
 
+    /// Returns all marks that have been raised.
+    pub(super) fn all(&self) -> Vec<(Mark, HybridTime)> {
+        let of_tags = (0..TAG_COUNT).filter_map(Tag::new).flat_map(|number| self.cache.store().marks_under(number));
+        self.raised_mark(Mark::All).into_iter().chain(of_tags).collect()
+    }
+
     fn raised_mark(&self, mark: Mark) -> Option<(Mark, HybridTime)> {
         Some((mark, self.cache.store().mark(mark))).filter(|(_, to)| *to != HybridTime::default())
     }

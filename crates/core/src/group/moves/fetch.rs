@@ -35,7 +35,7 @@ const ORIGIN_MISS_WAIT: Duration = Duration::from_millis(50);
 /// How long a miss waits for the only node that may have the value. That allows time to reconnect.
 const RELEASE_MISS_WAIT: Duration = Duration::from_secs(1);
 
-/// How long a miss waits for a copy, which may have to be searched for first.
+/// How long a miss waits for a copy or for saved values, which may have to be searched for first.
 const COPY_MISS_WAIT: Duration = Duration::from_secs(20);
 
 /// How long a backup has to send one key. Another backup may have it too. It doubles with each further attempt.
@@ -213,7 +213,7 @@ impl GroupMoves {
     }
 
     async fn pull_arriving(&self, key: &Key, slot: Slot) -> Result<bool, Error> {
-        let until = Instant::now() + self.miss_wait();
+        let until = Instant::now() + self.miss_wait(slot);
         let mut copy_timeout = COPY_READ_TIMEOUT;
         loop {
             let mut changes = self.contents.changes();
@@ -242,8 +242,8 @@ impl GroupMoves {
         }
     }
 
-    fn miss_wait(&self) -> Duration {
-        if self.keeps_copies {
+    fn miss_wait(&self, slot: Slot) -> Duration {
+        if self.keeps_copies || self.contents.withheld().contains(slot) {
             COPY_MISS_WAIT
         } else if self.cache.has_origin() {
             ORIGIN_MISS_WAIT

@@ -83,6 +83,10 @@ impl GroupMoves {
         marks: &Arc<GroupMarks>,
     ) -> Self {
         let keeps_copies = cache.config().keeps_copies;
+        let contents = if keeps_copies { StoreContents::absent() } else { StoreContents::complete_for_all() };
+        if host.inheritance.is_withheld {
+            contents.withhold_all(keeps_copies);
+        }
         Self {
             cluster: host.cluster.clone(),
             ownership: host.ownership.clone(),
@@ -93,7 +97,7 @@ impl GroupMoves {
             journal: journal.clone(),
             marks: marks.clone(),
             changes: Arc::new(ChangeRecord::new(host, cache)),
-            contents: Arc::new(if keeps_copies { StoreContents::absent() } else { StoreContents::complete_for_all() }),
+            contents: Arc::new(contents),
             keeps_copies,
             copies: OnceLock::new(),
             begun_releases: Mutex::default(),
@@ -155,9 +159,8 @@ impl GroupMoves {
         if !self.contents.awaited().contains(slot) {
             return Ok(());
         }
-        Err(unreachable_error(if self.contents.saved().contains(slot) {
-            "the key's owner has restarted, and uses its saved values once more members run: start them, or \
-             take them off the list"
+        Err(unreachable_error(if self.contents.withheld().contains(slot) {
+            "the key's owner has restarted, and waits for members that have saved values or must confirm them: start them"
         } else {
             "the nodes that have the key's value are away, and may return: try again"
         }))
@@ -244,18 +247,39 @@ impl GroupMoves {
         !released.is_empty() && !self.receiving(&released).is_empty()
     }
 
-    /// Waits until none of `slots` is [receiving](Self::receiving) the values of a release or of the last run.
+    /// Waits until none of `slots` is [receiving](Self::receiving) the values of a release.
     pub(crate) async fn wait_until_received(&self, slots: &SlotSet) {
         let has_received = |contents: &StoreContents| {
-            let arriving = slots.intersection(&contents.released_by(|_| true).union(&contents.saved()));
+            let arriving = slots.intersection(&contents.released_by(|_| true));
             arriving.is_empty() || self.receiving(&arriving).is_empty()
         };
         while timeout(OWNER_CHECK_INTERVAL, self.contents.wait_until(has_received)).await.is_err() {}
     }
 
+    /// Returns whether the group has yet to decide about the saved values of any slot (N4).
+    pub(crate) fn withholds_slots(&self) -> bool {
+        !self.contents.withheld().is_empty()
+    }
+
+    /// Returns whether this node's slots may be about to get saved values.
+    pub(crate) fn expects_saved_values(&self) -> bool {
+        !self.contents.withheld().difference(&self.contents.awaited()).is_disjoint(self.cluster.view().own_slots())
+    }
+
+    pub(crate) async fn wait_for_saved_values(&self) {
+        while timeout(OWNER_CHECK_INTERVAL, self.contents.wait_until(|_| !self.expects_saved_values())).await.is_err() {
+        }
+    }
+
+    /// Returns whether values are on their way from another running node, which must not stop before they are here.
+    pub(crate) fn is_fetching(&self) -> bool {
+        let held = self.ownership.claims().ready_for_values();
+        !self.receiving(&held).difference(&self.contents.withheld()).is_empty()
+    }
+
     /// Takes no more values of `slots`, which are being purged or have been filled in another way.
     pub(super) fn give_up(&self, slots: &SlotSet) {
-        self.contents.end_arrivals_of(&slots.difference(&self.contents.saved()), |key| self.cache.slot_of(key));
+        self.contents.end_arrivals_of(slots, |key| self.cache.slot_of(key));
     }
 }
 

@@ -168,7 +168,7 @@ impl ClaimDriver {
     }
 
     /// Starts the tasks that follow this node's membership, its start and its peers' crashes.
-    fn start_watchers(&self, tasks: &mut DriverTasks) {
+    fn start_watchers(self: &Arc<Self>, tasks: &mut DriverTasks) {
         if self.cluster.needs_quorum() {
             tasks.background.spawn(self.claimer.quorum.clone().keep());
         } else {
@@ -176,6 +176,19 @@ impl ClaimDriver {
         }
         tasks.background.spawn(self.warm_up.clone().follow_start());
         tasks.background.spawn(self.locks.clone().watch_for_crashes());
+        tasks.background.spawn(self.clone().restore_saved_values());
+    }
+
+    /// Looks for the saved values of each group that opens (N4).
+    async fn restore_saved_values(self: Arc<Self>) {
+        let (mut openings, mut restores) = (self.groups.openings(), JoinSet::new());
+        let mut opened = openings.take();
+        loop {
+            for group in opened.into_iter().filter(|group| group.parts().moves.withholds_slots()) {
+                restores.spawn(async move { group.saving().restore(|| group.courier().pending()).await });
+            }
+            opened = openings.next().await;
+        }
     }
 
     /// Starts the steps that are due for slots that their previous owner does not release.
@@ -297,6 +310,7 @@ impl ClaimDriver {
     /// Processes expired timers: reconciliation waits, late claims, grace periods and handoff windows.
     fn process_claim_timers(self: &Arc<Self>) {
         let now = self.cluster.now();
+        self.ownership.slots().note_given_up(|| self.cluster.serving_until());
         self.locks.shorten_startup_quiet_period();
         self.ownership.claims().expire_reconciliation(now);
         let unreconciled_members = self.ownership.claims().reconciliation.take_late();

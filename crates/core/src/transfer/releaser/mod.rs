@@ -96,6 +96,8 @@ impl Releaser {
         // Include slots that this node had already stopped serving: it was still flushing their writes to the origin.
         self.write_behind.release_records(&stopped.union(&to_hand_off), claim);
         if !to_hand_off.is_empty() {
+            self.cluster.note_taker((claimer.clone(), claim.term.incarnation()), to_hand_off.clone());
+            self.ownership.slots().note_given_up(|| self.cluster.serving_until());
             for copies in self.groups.keeping_copies().iter().filter_map(Group::copies) {
                 copies.note_release(&to_hand_off);
             }

@@ -82,7 +82,7 @@ impl Drain<'_> {
     ) -> DrainBudget {
         let (budget, stopping) = (DrainBudget::start(&self), StoppingNode::new(self.node));
         let first_view = self.node.view();
-        let (guard, keeps_slots) = (QuorumGuard::new(self.node, &stopping, self.membership), SetOnce::new());
+        let (guard, keeps_slots) = (QuorumGuard::new(&self, &stopping, budget.announce_by), SetOnce::new());
         guard.while_useful(budget.hand_over_by, self.prepare(budget, &guard, &stopping)).await;
 
         // The announcement changes both of these.
@@ -105,12 +105,18 @@ impl Drain<'_> {
             let has_ended_flushing = self.end_flushing_before_takeover(budget, &guard).await;
             let journal_time = if has_ended_flushing { budget.close_journal } else { budget.flush };
             let budget = self.wait_for_late_copies(budget, &guard, &stopping, &keeps_slots, &first_view).await;
+            let budget = self.finish_moves(budget, &guard, &stopping).await;
             self.deliver_invalidations(budget, &guard).await;
             if !self.keeps_groups_usable {
                 self.node.stop_issuing_tickets();
             }
             let earliest = (Instant::now() + budget.requests).min(budget.end);
-            close_ports((budget.end - budget.leave - journal_time).max(earliest)).await;
+            // Without any overtime, one slow request would leave no time to save the values.
+            let saves_values =
+                !self.saved_groups.is_empty() && !self.membership.is_fixed() && stopping.slots_left() > 0;
+            let is_pressed = saves_values && budget.overtime.is_zero();
+            let until = if is_pressed { budget.announce_by } else { budget.end - budget.leave - journal_time };
+            close_ports(until.max(earliest)).await;
             (budget, has_ended_flushing, journal_time)
         };
         // An announcement blocks while the registry is unreachable, so it runs beside the other steps.
@@ -340,8 +346,32 @@ impl Drain<'_> {
             () = stay_for_copies(stopping, first_view, budget.flush_by + self.copy_overtime) => {}
             () = stays_unannounced => {}
         }
-        let overtime = started_at.elapsed().min(self.copy_overtime);
-        DrainBudget { flush_by: budget.flush_by + overtime, end: budget.end + overtime, ..budget }
+        budget.extended(started_at.elapsed())
+    }
+
+    /// Stays until the values that began to move just before the whole cluster stopped are on one node, which saves
+    /// them. A move that has lost its source does not end without a quorum.
+    async fn finish_moves(
+        &self,
+        budget: DrainBudget,
+        guard: &QuorumGuard<'_>,
+        stopping: &StoppingNode<'_>,
+    ) -> DrainBudget {
+        if self.saved_groups.is_empty() {
+            return budget;
+        }
+        let started_at = Instant::now();
+        let moved = async {
+            while stopping.are_values_moving().await {
+                sleep(PROBE_INTERVAL).await;
+            }
+        };
+        let is_stuck = async {
+            sleep_until(budget.announce_by).await;
+            guard.quorum_lost().await;
+        };
+        let _in_time = timeout_at(budget.flush_by + budget.overtime, select(pin!(moved), pin!(is_stuck))).await;
+        budget.extended(started_at.elapsed())
     }
 
     fn is_joining(&self) -> bool {
@@ -358,7 +388,8 @@ impl Drain<'_> {
     fn report_slots_and_values(&self, stopping: &StoppingNode<'_>) {
         let slots = stopping.slots_left();
         let values = stopping.irreplaceable_values_left(&self.saved_groups);
-        if slots > 0 && (self.has_successor() || !self.membership.is_fixed() && self.node.check_quorum().is_err()) {
+        let is_cut_off = !self.membership.is_fixed() && self.node.check_quorum().is_err();
+        if slots > 0 && (self.has_successor() || is_cut_off && self.saved_groups.is_empty()) {
             tracing::error!(
                 slots,
                 "this node stops with slots that no other node has taken over: their entries are dropped, and \
@@ -406,6 +437,8 @@ pub struct DrainBudget {
     requests: Duration,
     /// Time for leaving the cluster and finishing admin requests.
     leave: Duration,
+    /// What is left of the time that the node may stay beyond the timeout.
+    overtime: Duration,
     /// Time that is left to the caller, to wait for flushes in flight and close the journal.
     pub close_journal: Duration,
 }
@@ -425,7 +458,19 @@ impl DrainBudget {
             feeds: percent * 65,
             requests: percent * 2,
             leave: part(is_registered, 10),
+            overtime: drain.copy_overtime,
             close_journal: part(writes_behind && drain.closes_journal, 16),
+        }
+    }
+
+    /// Leaves the later steps their time after a wait that may use the overtime.
+    fn extended(self, waited: Duration) -> Self {
+        let used = waited.min(self.overtime);
+        Self {
+            flush_by: self.flush_by + used,
+            end: self.end + used,
+            overtime: self.overtime.saturating_sub(used),
+            ..self
         }
     }
 

@@ -10,10 +10,12 @@ use std::{
 
 use futures_util::{StreamExt, stream::FuturesUnordered};
 use larder_core::{
-    Member, MemberState, Membership, Node,
+    Group, Member, MemberState, Node,
     internal::{PeerPlan, StoppingNode},
 };
 use tokio::time::{Instant, sleep, timeout_at};
+
+use super::Drain;
 
 /// How long a step waits for a lost quorum if no value depends on it. This is two rounds of asking the peers, which
 /// outlasts a short stall.
@@ -37,20 +39,31 @@ pub(super) struct QuorumGuard<'a> {
     node: &'a Node,
     stopping: &'a StoppingNode<'a>,
     is_fixed: bool,
+    /// The groups that the node saves, and when it stops waiting for a successor so as to have the time for that.
+    saved_groups: &'a [Group],
+    save_from: Instant,
     /// Whether the cluster is known to be stopping. This lasts while the peers disappear, until one says that it stays.
     is_cluster_stopping: AtomicBool,
 }
 
 impl<'a> QuorumGuard<'a> {
-    pub(super) fn new(node: &'a Node, stopping: &'a StoppingNode<'a>, membership: &dyn Membership) -> Self {
-        Self { node, stopping, is_fixed: membership.is_fixed(), is_cluster_stopping: AtomicBool::new(false) }
+    pub(super) fn new(drain: &'a Drain<'a>, stopping: &'a StoppingNode<'a>, save_from: Instant) -> Self {
+        let (is_fixed, saved_groups) = (drain.membership.is_fixed(), &drain.saved_groups);
+        Self {
+            node: drain.node,
+            stopping,
+            is_fixed,
+            saved_groups,
+            save_from,
+            is_cluster_stopping: AtomicBool::new(false),
+        }
     }
 
     /// Runs `step` up to `until`, or until the quorum is lost and not worth waiting for.
     pub(super) async fn while_useful(&self, until: Instant, step: impl Future<Output = ()>) {
         let useless = async {
             self.quorum_lost().await;
-            while self.has_values_to_save() && self.outlook().await != ClusterOutlook::Stops {
+            while self.has_values_to_hand_over() && self.outlook().await != ClusterOutlook::Stops {
                 self.quorum_lost().await;
             }
         };
@@ -92,8 +105,9 @@ impl<'a> QuorumGuard<'a> {
 
     /// Returns, after a pause, whether this node still has values that a returning member could take.
     pub(super) async fn may_get_successor(&self) -> bool {
-        let is_possible =
-            self.node.min_members() > 1 && self.has_values_to_save() && self.outlook().await != ClusterOutlook::Stops;
+        let is_possible = self.node.min_members() > 1
+            && self.has_values_to_hand_over()
+            && self.outlook().await != ClusterOutlook::Stops;
         if is_possible {
             sleep(QUORUM_INTERVAL).await;
         }
@@ -162,7 +176,13 @@ impl<'a> QuorumGuard<'a> {
     }
 
     /// Unflushed writes do not count, because the journal keeps them. A node in a static list hands nothing over.
-    fn has_values_to_save(&self) -> bool {
-        !self.is_fixed && self.stopping.values_left() > 0
+    fn has_values_to_hand_over(&self) -> bool {
+        let is_saving = !self.saved_groups.is_empty() && Instant::now() >= self.save_from;
+        let left = if is_saving {
+            self.stopping.irreplaceable_values_left(self.saved_groups)
+        } else {
+            self.stopping.values_left()
+        };
+        !self.is_fixed && left > 0
     }
 }

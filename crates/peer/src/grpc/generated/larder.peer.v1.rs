@@ -1348,6 +1348,9 @@ pub struct Stopping {
     /// Whether the responder has just started and is still receiving its first entries.
     #[prost(bool, tag = "2")]
     pub is_warming_up: bool,
+    /// Whether values without an origin are on their way to the responder.
+    #[prost(bool, tag = "3")]
+    pub is_receiving: bool,
 }
 /// Asks the receiver to repeat the invalidations of the request's group that the stopping sender could not deliver (T5).
 /// The response is `Confirmed`.
@@ -1386,28 +1389,34 @@ pub struct PendingInvalidation {
     #[prost(uint64, tag = "6")]
     pub age_ms: u64,
 }
-/// Asks what the sender, a member of a static list, has missed since it saved the values of the request's group (N4).
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+/// Asks who has saved values of the request's group, and what has happened to them since (N4).
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct AskAbsence {
-    /// The incarnation of the run that saved them.
+    /// For Larder 0.2.0, the incarnation of the sender's run that has saved values.
     #[prost(uint32, tag = "1")]
     pub incarnation: u32,
     /// The hybrid timestamp at which they were last known to be current.
     #[prost(fixed64, tag = "2")]
     pub stopped_at: u64,
+    /// The slots that the sender withholds, as a bitmap. Larder 0.2.0 neither sends nor reads it.
+    #[prost(bytes = "bytes", tag = "3")]
+    pub slots: ::prost::bytes::Bytes,
 }
 /// What the responder knows of the time in which the sender was down.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Absence {
-    /// Whether it knows its member lists of that whole time.
+    /// Without `service`, whether it knows its member lists of that whole time.
     #[prost(bool, tag = "1")]
     pub is_complete: bool,
-    /// The slots that have had no other owner, as a bitmap. Empty if there are none.
+    /// Without `service`, the slots that have had no other owner, as a bitmap. Empty if there are none.
     #[prost(bytes = "bytes", tag = "2")]
     pub slots: ::prost::bytes::Bytes,
     /// An encoded `PendingInvalidations`, with those that the responder is still repeating.
     #[prost(bytes = "bytes", tag = "3")]
     pub pending: ::prost::bytes::Bytes,
+    /// Its record of the requested slots, as docs/internals/snapshot.md describes it. Empty if either node runs 0.2.0.
+    #[prost(bytes = "bytes", tag = "4")]
+    pub service: ::prost::bytes::Bytes,
 }
 /// Asks a member of a new cluster in which slots it may have granted locks (C4).
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1904,7 +1913,8 @@ pub struct KnownCopy {
 /// Asks for the next page of a copy, or of the entries that a previous owner offers (H1).
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct FetchPage {
-    /// The copy. With an `id` of zero, it names the release under its `term` instead.
+    /// The copy. With an `id` of zero, it names the release under its `term` instead. If it is absent, the page is from
+    /// the receiver's snapshot (N4), which only a node that has reported saved values is asked for.
     #[prost(message, optional, tag = "1")]
     pub label: ::core::option::Option<CopyLabel>,
     /// Some of its slots, as in `Claim`.

@@ -196,10 +196,8 @@ async fn restart_all(discovery: Discovery, stop: Signal, from: &Path, to: &Path)
         let restart = async {
             cluster[index].signal(stop);
             within(RECOVERY_TIMEOUT, "the exit", cluster[index].exit_code()).await;
-            // An upgraded node also turns copies on, among peers that keep none. On a static member, that would give up
-            // the values that a clean stop has saved.
-            let restarts_warm = matches!(discovery, Discovery::Static) && stop == Signal::TERM;
-            let flags: &[&str] = if to == from || restarts_warm { &[] } else { &["--set", "groups.plain.copies=2"] };
+            // An upgraded node also turns copies on, among peers that keep none.
+            let flags: &[&str] = if to == from { &[] } else { &["--set", "groups.plain.copies=2"] };
             let node = cluster.spawn(index, flags).listening().await;
             poll_until(READY_TIME_MAX, "becoming ready", async || node.readiness_status().await == 200).await;
             cluster.adopt(index, node);

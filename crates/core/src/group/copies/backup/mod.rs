@@ -432,6 +432,10 @@ impl LocalBackup {
         self.state.lock().coverage.note_members(do_all_record, self.cache.now());
     }
 
+    pub(super) fn has_coverage(&self) -> bool {
+        self.state.lock().coverage.age(self.cache.now()).is_some()
+    }
+
     /// Turns the values of `slots` in the group's own store into a copy. The slots had no later owner before `since`.
     pub(super) fn park(&self, label: CopyLabel, slots: SlotSet, also_on: Option<Arc<str>>, since: Moment) {
         let mut copy = HeldCopy::new(label, self.own_run(), slots, CopyStage::Frozen, self.cache.now());

@@ -1,13 +1,14 @@
-//! The invalidations that a node has not delivered.
+//! The invalidations that a node has not delivered, and its record for a node that has restarted.
 
+use bytes::Bytes;
 use larder_core::{
     Error, Key,
-    internal::{INVALIDATION_BACKLOG_MAX, InvalidationTarget, PendingInvalidation},
+    internal::{INVALIDATION_BACKLOG_MAX, InvalidationTarget, PendingInvalidation, ServiceReport},
     version::HybridTime,
 };
 
 use super::{
-    fields::{Counted, Millis},
+    fields::{Counted, Millis, invalid},
     mapping::{Format, message},
     marks,
 };
@@ -52,5 +53,20 @@ impl Format for proto::PendingInvalidation {
             cutoff_max: HybridTime::from_bits(message.cutoff_max),
             age: Millis::parse(message.age_ms)?,
         })
+    }
+}
+
+/// Snapshots hold the same records, so the core encodes them.
+impl Format for ServiceReport {
+    type Core = Option<Box<Self>>;
+    type Wire = Bytes;
+
+    fn encode(report: &Self::Core) -> Bytes {
+        report.as_deref().map(Self::encode).unwrap_or_default().into()
+    }
+
+    fn parse(bytes: Bytes) -> Result<Self::Core, Error> {
+        let decode = || Self::decode(&bytes).map(Box::new).ok_or_else(|| invalid("the record is malformed"));
+        (!bytes.is_empty()).then(decode).transpose()
     }
 }

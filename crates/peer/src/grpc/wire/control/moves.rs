@@ -61,10 +61,14 @@ impl Format for SourceId {
         match *source {
             Self::Release(term) => Label::encode(&CopyLabel { term, id: Version::ZERO }),
             Self::Copy(label) => Label::encode(&label),
+            Self::Saved => None,
         }
     }
 
     fn parse(label: Self::Wire) -> Result<Self, Error> {
+        if label.is_none() {
+            return Ok(Self::Saved);
+        }
         let label = Label::parse(label)?;
         Ok(if label.id == Version::ZERO { Self::Release(label.term) } else { Self::Copy(label) })
     }

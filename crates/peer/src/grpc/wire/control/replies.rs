@@ -7,7 +7,7 @@ use larder_core::{
     claim::{ControlCall, ControlReply, GUARDS_MAX, REMEMBERED_MAX},
     internal::{
         AbsenceReport, BackupOp, BackupReply, HeldSlots, MarksPage, MoveOp, MoveReply, RecordsPage, ServedSlots,
-        StopStatus,
+        ServiceReport, StopStatus,
     },
     lock::{LockCall, LockReply},
     version::HybridTime,
@@ -54,9 +54,10 @@ oneof! {
 
         // Membership and quorums.
         Roll(entries) <=> Roll(entries);
-        Stopping(StopStatus { is_stopping, is_warming_up }) <=> Stopping { is_stopping: bool, is_warming_up: bool };
-        Absence(AbsenceReport { is_complete, slots, pending })
-            <=> Absence { is_complete: bool, slots: SlotsOrEmpty, pending: PendingList };
+        Stopping(StopStatus { is_stopping, is_warming_up, is_receiving })
+            <=> Stopping { is_stopping: bool, is_warming_up: bool, is_receiving: bool };
+        Absence(AbsenceReport { is_complete, slots, pending, service })
+            <=> Absence { is_complete: bool, slots: SlotsOrEmpty, pending: PendingList, service: ServiceReport };
         Vouched(testimony) <=> Vouched(testimony);
         Consent(consent) <=> Consent(consent);
 

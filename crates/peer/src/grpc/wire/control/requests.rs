@@ -75,8 +75,8 @@ oneof! {
         // Membership and quorums.
         Roll(entries) <=> Roll(entries);
         Stopping {} <=> AskStopping {};
-        Absence { group, last_run: LastRun { incarnation, stopped_at } }
-            <=> AskAbsence { incarnation: u32, stopped_at: HybridTime }, header.group;
+        Absence { group, last_run: LastRun { incarnation, stopped_at }, slots }
+            <=> AskAbsence { incarnation: u32, stopped_at: HybridTime, slots: SlotsOrEmpty }, header.group;
         Vouch { within, after } <=> Vouch { within as within_ms: MillisCeil, after: Option<proto::LogPosition> };
         AskConsent { slots, within } <=> AskConsent { slots: Slots, within as within_ms: MillisCeil };
 

@@ -150,10 +150,10 @@ fn restarts() -> Vec<(ControlCall, ControlReply)> {
     let targets = [InvalidationTarget::Key(key()), InvalidationTarget::Marks(marks)];
     let pending = Vec::from(targets.map(|target| PendingInvalidation { target, cutoff, cutoff_max, age: ms(13) }));
     let last_run = LastRun { incarnation: 14, stopped_at: version(3).reading() };
-    let report = AbsenceReport { is_complete: true, slots: slots(9), pending: pending.clone() };
+    let report = AbsenceReport { is_complete: true, slots: slots(9), pending: pending.clone(), service: None };
     vec![
         (ControlCall::AdoptInvalidations { group: group(), pending }, ControlReply::Confirmed),
-        (ControlCall::Absence { group: group(), last_run }, ControlReply::Absence(report)),
+        (ControlCall::Absence { group: group(), last_run, slots: SlotSet::default() }, ControlReply::Absence(report)),
     ]
 }
 

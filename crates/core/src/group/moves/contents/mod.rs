@@ -9,8 +9,10 @@
 //!    └─────── purged ────────┴─ purged or parked ──┘
 //! ```
 //!
-//! A group without copies never searches for values, so its slots are complete unless the values of a release, or those
-//! that the node's last run has saved, are arriving.
+//! A group without copies never searches for values, so its slots are complete unless the values of a release are
+//! arriving. After a start, a slot in any state can also be *withheld* from requests (`withheld.rs`).
+
+mod withheld;
 
 use std::{
     collections::{BTreeMap, HashMap},
@@ -23,6 +25,7 @@ use std::{
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
+use self::withheld::WithheldSlots;
 use crate::{
     Key, Moment, Version,
     message::{CopyLabel, SourceId},
@@ -93,7 +96,7 @@ pub(in crate::group) enum KeyLocation {
 }
 
 pub(in crate::group) struct StoreContents {
-    /// Repeats the table's complete slots, so that requests need no lock.
+    /// Repeats the table's complete slots that are not withheld, so that requests need no lock.
     is_complete: Box<[AtomicBool]>,
     /// Locked after a key in the flight table, and before the ledger and the stores.
     table: Mutex<ContentsTable>,
@@ -115,6 +118,7 @@ struct ContentsTable {
     released_at: Moment,
     /// The slots that have become absent since the sender last asked.
     ended: SlotSet,
+    withheld: WithheldSlots,
     is_closed: bool,
 }
 
@@ -126,9 +130,6 @@ struct ArrivingSlots {
 }
 
 enum ArrivalStage {
-    /// The node's last run has saved the values (N4). A purge does not end this, because it only drops what the node has
-    /// loaded while it was claiming the slots. A release does.
-    Saved,
     /// The copy has yet to be found.
     Searching,
     /// The sender has yet to see the copy.
@@ -142,7 +143,7 @@ enum ArrivalStage {
 impl ArrivingSlots {
     fn source(&self) -> Option<&ValueSource> {
         match &self.stage {
-            ArrivalStage::Saved | ArrivalStage::Searching => None,
+            ArrivalStage::Searching => None,
             ArrivalStage::Found(source) | ArrivalStage::Planned(source) | ArrivalStage::OnDemand(source) => {
                 Some(source)
             }
@@ -203,7 +204,7 @@ impl StoreContents {
             return true;
         }
         let table = self.table.lock();
-        table.writable.contains(slot) && table.written.len() < WRITTEN_KEYS_MAX
+        table.writable.contains(slot) && !table.withheld.slots.contains(slot) && table.written.len() < WRITTEN_KEYS_MAX
     }
 
     pub(super) fn has_room_for_writes(&self) -> bool {
@@ -215,6 +216,9 @@ impl StoreContents {
             return KeyLocation::OwnStore;
         }
         let table = self.table.lock();
+        if table.withheld.slots.contains(slot) {
+            return KeyLocation::Unknown;
+        }
         if table.complete.contains(slot) {
             return KeyLocation::OwnStore;
         }
@@ -271,27 +275,15 @@ impl StoreContents {
         source: ValueSource,
         slot_of: impl Fn(&Key) -> Slot,
     ) -> ArrivalId {
-        self.replace_arrival(slots, ArrivalStage::Planned(source), slot_of)
-    }
-
-    /// Marks `slots` as arriving from the node's last run.
-    pub(in crate::group) fn expect_saved(&self, slots: &SlotSet, slot_of: impl Fn(&Key) -> Slot) -> ArrivalId {
-        self.replace_arrival(slots, ArrivalStage::Saved, slot_of)
-    }
-
-    pub(super) fn saved(&self) -> SlotSet {
-        self.arriving_where(|arrival| matches!(arrival.stage, ArrivalStage::Saved))
-    }
-
-    fn replace_arrival(&self, slots: &SlotSet, stage: ArrivalStage, slot_of: impl Fn(&Key) -> Slot) -> ArrivalId {
         let mut table = self.table.lock();
         let slots = if table.is_closed { SlotSet::default() } else { slots.clone() };
         table.take_from_arrivals(&slots);
         table.forget_writes(&slots, slot_of);
+        table.withheld.note_filled_otherwise(&slots);
         take_from(&mut table.complete, &slots);
         self.publish(&slots, false);
         self.changed.send_replace(());
-        table.add_arrival(ArrivingSlots { slots, stage, is_awaited: false })
+        table.add_arrival(ArrivingSlots { slots, stage: ArrivalStage::Planned(source), is_awaited: false })
     }
 
     /// Marks the absent ones of `slots` as arriving.
@@ -319,7 +311,9 @@ impl StoreContents {
 
     /// Returns the slots whose requests are refused until absent nodes return.
     pub(in crate::group) fn awaited(&self) -> SlotSet {
-        self.arriving_where(|arrival| arrival.is_awaited)
+        let awaited = self.arriving_where(|arrival| arrival.is_awaited);
+        let table = self.table.lock();
+        awaited.union(&table.withheld.refused.intersection(&table.present()))
     }
 
     pub(super) fn set_on_demand(&self, id: ArrivalId) {
@@ -351,6 +345,7 @@ impl StoreContents {
             Some(arrival) => (take_from(&mut arrival.slots, slots), matches!(arrival.stage, ArrivalStage::Searching)),
             None => (SlotSet::default(), false),
         };
+        table.withheld.note_filled_otherwise(&slots);
         // A later source lacks the writes that this node has made meanwhile, so it must not be continued.
         let can_be_continued = is_first_source && matches!(source, ValueSource::Copy(_));
         let stage = if can_be_continued { ArrivalStage::Found(source) } else { ArrivalStage::Planned(source) };
@@ -432,6 +427,13 @@ impl StoreContents {
         slots
     }
 
+    /// Marks those of `slots` as complete that belong to an arrival.
+    pub(in crate::group) fn end_part_of_arrival(&self, id: ArrivalId, slots: &SlotSet, slot_of: impl Fn(&Key) -> Slot) {
+        let mut table = self.table.lock();
+        let slots = table.arrivals.get_mut(&id).map(|arrival| take_from(&mut arrival.slots, slots));
+        self.mark_complete(&mut table, &slots.unwrap_or_default(), slot_of);
+    }
+
     /// Marks the arriving ones of `slots` as complete.
     pub(super) fn end_arrivals_of(&self, slots: &SlotSet, slot_of: impl Fn(&Key) -> Slot) {
         let mut table = self.table.lock();
@@ -442,7 +444,8 @@ impl StoreContents {
     fn mark_complete(&self, table: &mut ContentsTable, slots: &SlotSet, slot_of: impl Fn(&Key) -> Slot) {
         if !slots.is_empty() {
             table.complete = table.complete.union(slots);
-            self.publish(slots, true);
+            table.withheld.note_filled_otherwise(slots);
+            self.publish(&slots.difference(&table.withheld.slots), true);
             table.forget_writes(slots, slot_of);
             self.changed.send_replace(());
         }
@@ -495,7 +498,7 @@ impl StoreContents {
         std::mem::take(&mut self.table.lock().ended)
     }
 
-    pub(super) fn is_closed(&self) -> bool {
+    pub(in crate::group) fn is_closed(&self) -> bool {
         self.table.lock().is_closed
     }
 
