@@ -18,6 +18,8 @@ RUN apt-get update \
     && install --directory --owner larder --group larder /var/lib/larder
 COPY --from=build /usr/local/bin/larder /usr/local/bin/larder
 USER 10001:10001
+# A single node without node.data_dir saves its values under the home directory, also with `--user`.
+ENV HOME=/var/lib/larder
 WORKDIR /var/lib/larder
 # Clients, peers, gossip and admin.
 EXPOSE 5273 5274 5275/udp 5276

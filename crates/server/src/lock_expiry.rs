@@ -103,11 +103,28 @@ impl LockExpiryFile {
     /// Fails if a file exists but cannot be read.
     pub(crate) fn open(dir: &Path, node: &str) -> io::Result<Self> {
         let path = dir.join(format!("{FILE_PREFIX}{node}"));
-        let earlier = read_all(dir)?;
-        let until_ms = earlier.iter().map(|expiry| expiry.until_ms).max().unwrap_or(0);
-        let remaining = earlier.iter().map(RecordedExpiry::remaining).max().unwrap_or_default();
-        let recorded = Mutex::new(RecordedExpiry { until_ms, ttl: Duration::ZERO });
-        Ok(Self { path, recorded, earlier_locks_expire_at: SystemClock.now() + remaining })
+        let mut file = Self { path, recorded: Mutex::default(), earlier_locks_expire_at: SystemClock.now() };
+        file.add_earlier_runs(&read_all(dir)?);
+        Ok(file)
+    }
+
+    /// Also waits for the locks that are recorded in `dir`, which an earlier run may have used instead.
+    pub(crate) fn with_earlier_runs_in(mut self, dir: &Path) -> Self {
+        match read_all(dir) {
+            Ok(earlier) => self.add_earlier_runs(&earlier),
+            // This node could not have written there either.
+            Err(error) if matches!(error.kind(), io::ErrorKind::PermissionDenied | io::ErrorKind::NotADirectory) => {}
+            Err(error) => tracing::warn!(dir = %dir.display(), %error, "can't read the locks of earlier runs"),
+        }
+        self
+    }
+
+    fn add_earlier_runs(&mut self, earlier: &[RecordedExpiry]) {
+        let recorded = self.recorded.get_mut();
+        for expiry in earlier {
+            recorded.until_ms = recorded.until_ms.max(expiry.until_ms);
+            self.earlier_locks_expire_at = self.earlier_locks_expire_at.max(SystemClock.now() + expiry.remaining());
+        }
     }
 
     /// Returns whether all locks from earlier runs have expired. Call this at startup.

@@ -34,6 +34,9 @@ pub const FREE_PORTS: &str = "[node]\nlisten = '127.0.0.1:0'\npeer = '127.0.0.1:
 const CONFIG_FILE_NAME: &str = "larder.toml";
 const LOG_FILE_NAME: &str = "stderr";
 
+/// Names the place of the default data directories, which a test must keep out of the user's home.
+pub const STATE_ENV: &str = "XDG_STATE_HOME";
+
 /// Names a `larder` binary to use instead of the one that cargo has built with the test.
 const BINARY_ENV: &str = "LARDER_TEST_BINARY";
 
@@ -74,8 +77,13 @@ pub fn command_for(binary: &Path) -> Command {
     for (name, _) in env::vars_os().filter(|(name, _)| is_read(&name.to_string_lossy())) {
         command.env_remove(name);
     }
-    command.stdin(Stdio::null());
+    command.stdin(Stdio::null()).env(STATE_ENV, shared_state_home());
     command
+}
+
+/// Returns the place for state of the commands that are no [`Daemon`]. It is among the build's files.
+fn shared_state_home() -> PathBuf {
+    env::current_exe().unwrap().with_file_name("larder-state")
 }
 
 /// A running daemon, killed on drop. Its stderr is printed if the test fails.
@@ -136,7 +144,8 @@ impl Daemon {
         Self::spawn_in(dir, larder.args(["serve", "--config", &path]).args(flags), None)
     }
 
-    /// Spawns a complete command in a new directory. The log goes to `stderr`, or else to [`Self::stderr`].
+    /// Spawns a complete command in a new directory. The log goes to `stderr`, or else to [`Self::stderr`]. Unless the
+    /// command sets [`STATE_ENV`], the default data directory is under `state` there.
     pub fn spawn(command: &mut Command, stderr: Option<Stdio>) -> Self {
         Self::spawn_in(tempfile::tempdir().unwrap(), command, stderr)
     }
@@ -145,6 +154,10 @@ impl Daemon {
     fn spawn_in(dir: TempDir, command: &mut Command, stderr: Option<Stdio>) -> Self {
         // `Drop` reads this file if the test fails, so it must exist in any case.
         let log = fs::File::create(dir.path().join(LOG_FILE_NAME)).unwrap();
+        let state_home = command.get_envs().find_map(|(name, value)| value.filter(|_| name == STATE_ENV));
+        if state_home.is_none_or(|home| home == shared_state_home()) {
+            command.env(STATE_ENV, dir.path().join("state"));
+        }
         let child = command.current_dir(dir.path()).stdout(Stdio::piped()).stderr(stderr.unwrap_or(log.into())).spawn();
         let unspecified = SocketAddr::from(([0, 0, 0, 0], 0));
         Self {

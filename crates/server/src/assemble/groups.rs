@@ -1,6 +1,10 @@
 //! [`DaemonGroups`]: opens and closes a daemon's groups, at its start and on a reload.
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
 
 use futures_util::FutureExt;
 use larder::{
@@ -110,6 +114,8 @@ pub(crate) struct DaemonGroups {
     query_file: Arc<QueryFile>,
     /// Not part of `origins`, whose lock is held during I/O.
     rejections: Rejections,
+    /// The groups that a clean stop saves, if the node has a data directory.
+    warm: Mutex<BTreeSet<String>>,
 }
 
 #[derive(Default)]
@@ -135,6 +141,7 @@ impl DaemonGroups {
             journal: files.journal.clone(),
             query_file: files.queries.clone(),
             rejections: Arc::default(),
+            warm: Mutex::default(),
             started_with: Box::new(config.clone()),
             origins: Mutex::default(),
             flushing: Mutex::new(Flushing { behind, ..Flushing::default() }),
@@ -147,6 +154,10 @@ impl DaemonGroups {
 
     pub(crate) fn write_delay(&self, group: &str) -> Option<Duration> {
         self.flushing.lock().delays.get(group).copied()
+    }
+
+    pub(crate) fn restarts_warm(&self, group: &str) -> bool {
+        self.warm.lock().contains(group)
     }
 
     /// Returns whether an open group has the statements with this ID.
@@ -209,8 +220,10 @@ impl DaemonGroups {
         if self.started_with.restarts_warm(name, config) {
             let older_origins = older_snapshots::origin_identities(config);
             self.node.snapshots().keep(name, KeptGroup { older_origins, is_requested: config.warm_restart.is_some() });
+            self.warm.lock().insert(name.to_owned());
         } else {
             self.node.snapshots().forget(name);
+            self.warm.lock().remove(name);
         }
     }
 
@@ -240,6 +253,7 @@ impl DaemonGroups {
         self.flushing.lock().delays.retain(|name, _| stays(name));
         self.rejections.lock().retain(|name, _| stays(name));
         self.origins.lock().retain(|name, _| stays(name));
+        self.warm.lock().retain(stays);
         Ok(())
     }
 

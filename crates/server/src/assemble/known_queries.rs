@@ -14,7 +14,7 @@ use data_encoding::HEXLOWER;
 use larder_net::{private_files, read_file};
 use parking_lot::Mutex;
 
-use crate::config::{DATA_DIR, Settings};
+use crate::config::LOCAL_DATA_DIR;
 
 const FILE_NAME: &str = "queries";
 const FIRST_LINE: &str = "larder queries 1\n";
@@ -35,11 +35,11 @@ pub(super) struct QueryFile {
 
 impl QueryFile {
     /// Reads what the last run of the node `name` has saved. A file that can't be read counts as empty.
-    pub(super) fn open(config: &Settings, name: &str) -> Self {
-        let path = match &config.node.data_dir {
+    pub(super) fn open(data_dir: Option<&Path>, name: &str) -> Self {
+        let path = match data_dir {
             Some(dir) => dir.join(FILE_NAME),
-            // Several nodes may share the default directory.
-            None => Path::new(DATA_DIR).join(format!("{FILE_NAME}-{name}")),
+            // Several nodes may share a working directory.
+            None => Path::new(LOCAL_DATA_DIR).join(format!("{FILE_NAME}-{name}")),
         };
         let saved = read_ids(&path).unwrap_or_else(|error| {
             if error.kind() != io::ErrorKind::NotFound {

@@ -33,6 +33,8 @@ use crate::{
 };
 
 mod cluster;
+mod data_dir;
+mod default_dir;
 mod groups;
 mod known_queries;
 mod older_snapshots;
@@ -46,6 +48,7 @@ mod stranded_writes;
 mod waiting;
 
 pub(crate) use cluster::{ClusterClients, static_members};
+pub(crate) use default_dir::DefaultDirs;
 pub(crate) use groups::{DaemonGroups, HostedOrigin};
 pub(crate) use origins::missing_resource;
 
@@ -250,6 +253,7 @@ impl Daemon {
             redis: redis.clone(),
             has_redis_port: config.redis.has_port(),
             proxy,
+            data_dir_failure: files.dir.failure.clone(),
         };
         let pages = sockets.proxy.as_ref().map(|_| node.core().group(&config.proxy.group)).transpose()?;
         if let Some(pages) = &pages {

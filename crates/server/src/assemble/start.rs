@@ -24,12 +24,12 @@ use tokio::{
 };
 
 use super::{
-    Addresses, ClusterClients, DaemonGroups, HostedOrigin, Listeners, known_queries::QueryFile, ports::ClientPorts,
-    redis, stranded_writes, to_failure,
+    Addresses, ClusterClients, DaemonGroups, HostedOrigin, Listeners, data_dir::DataDir, known_queries::QueryFile,
+    ports::ClientPorts, redis, stranded_writes, to_failure,
 };
 use crate::{
     commands::Failure,
-    config::{DATA_DIR, DiscoveryKind, LockBackendKind, PeerProtocol, SecretWatch, Settings, WriteMode},
+    config::{DiscoveryKind, LOCAL_DATA_DIR, LockBackendKind, PeerProtocol, SecretWatch, Settings, WriteMode},
     console::query_condition,
     lock_expiry::LockExpiryFile,
     otlp::{OtlpClient, SharedOtlpClient, SpanExporter},
@@ -59,6 +59,7 @@ pub(super) struct Startup<'a> {
 
 /// What a daemon reads from its data directory.
 pub(super) struct NodeFiles {
+    pub(super) dir: DataDir,
     /// The node's durable state, if the configuration needs any.
     pub(super) journal: Option<Journal>,
     pub(super) lock_expiry: Option<Arc<LockExpiryFile>>,
@@ -115,6 +116,7 @@ impl<'a> Startup<'a> {
             let files = NodeFiles::open(self.config, &self.name()).await?;
             let (origins, conditions) = open_origins(self.config, &files.queries, &self.origin_scope).await?;
             let builder = self.builder(&files).await?.start_conditions(conditions);
+            files.dir.void_unused_snapshots()?;
             Ok::<_, Failure>((files, origins, builder))
         };
         let (files, origins, builder) = tokio::select! {
@@ -155,8 +157,8 @@ impl<'a> Startup<'a> {
             }
             PeerProtocol::Http => builder.transport(HttpTransport::new()),
         };
-        if let Some(dir) = config.data_dir().or_else(|| config.node.data_dir.clone()) {
-            builder = builder.data_dir(&dir).consent_dir(dir);
+        if let Some(dir) = &files.dir.path {
+            builder = builder.data_dir(dir).consent_dir(dir);
         }
         if let Some(journal) = &files.journal {
             builder = builder.clock_journal(journal.clone());
@@ -274,8 +276,10 @@ impl NodeFiles {
     async fn open(config: &Settings, name: &str) -> Result<Self, Failure> {
         let journal = open_journal(config).await?;
         stranded_writes::check(config, journal.as_ref()).await?;
-        let lock_expiry = open_lock_expiry_file(config, name)?.map(Arc::new);
-        Ok(Self { journal, lock_expiry, queries: Arc::new(QueryFile::open(config, name)) })
+        let dir = DataDir::open(config).await;
+        let lock_expiry = open_lock_expiry_file(config, &dir, name)?.map(Arc::new);
+        let queries = Arc::new(QueryFile::open(dir.path.as_deref(), name));
+        Ok(Self { dir, journal, lock_expiry, queries })
     }
 }
 
@@ -309,20 +313,21 @@ async fn open_origins(
 
 /// Opens the journal in the data directory, if a group writes to its origin or the node manages locks.
 async fn open_journal(config: &Settings) -> Result<Option<Journal>, Failure> {
-    let Some(dir) = config.data_dir() else { return Ok(None) };
+    let Some(dir) = config.journal_dir() else { return Ok(None) };
     let storage = DiskStorage::new(journal::path_in(dir));
     let opened = Journal::open(storage, JournalConfig::default(), SystemClock).await;
     opened.map(Some).map_err(|error| Failure::failed(format!("node.data_dir: {error}")))
 }
 
 /// Opens the lock expiry file if this is a standalone node that manages its own locks.
-fn open_lock_expiry_file(config: &Settings, name: &str) -> Result<Option<LockExpiryFile>, Failure> {
+fn open_lock_expiry_file(config: &Settings, data_dir: &DataDir, name: &str) -> Result<Option<LockExpiryFile>, Failure> {
     let Settings { cluster, .. } = config;
     if cluster.locks != LockBackendKind::Cluster || cluster.discovery != DiscoveryKind::None {
         return Ok(None);
     }
-    let dir = config.node.data_dir.as_deref().unwrap_or(Path::new(DATA_DIR));
+    let dir = data_dir.path.as_deref().unwrap_or(Path::new(LOCAL_DATA_DIR));
     let read_error =
         |error| Failure::failed(format!("the lock expiry file in {} can't be read: {error}", dir.display()));
-    LockExpiryFile::open(dir, name).map(Some).map_err(read_error)
+    let file = LockExpiryFile::open(dir, name).map_err(read_error)?;
+    Ok(Some(data_dir.earlier.iter().fold(file, |file, earlier| file.with_earlier_runs_in(earlier))))
 }

@@ -20,7 +20,7 @@ use larder_net::private_files;
 use super::{Failure, config_file, print, print_error};
 use crate::{
     advertised_host,
-    assemble::missing_resource,
+    assemble::{DefaultDirs, missing_resource},
     cli::parsers::path_parser,
     config::{DiscoveryKind, LockBackendKind, Override, PeerProtocol, Settings},
     memory,
@@ -75,7 +75,8 @@ pub(crate) fn run(args: &CheckArgs) -> Result<(), Failure> {
         }
     }
     warnings.iter().for_each(|warning| print_error(&format!("warning: {warning}")));
-    let hints = unwritable_data_dir(config).into_iter().chain(memory::takeover_hint(config));
+    let hints = unwritable_data_dir(config).into_iter().chain(unusable_default_dir(config));
+    let hints = hints.chain(memory::takeover_hint(config));
     let hints = hints.chain(config.variable_hints.iter().cloned());
     hints.for_each(|hint| print_error(&format!("hint: {hint}")));
     if fails { Err(Failure::failed("--strict allows no warnings")) } else { Ok(()) }
@@ -135,18 +136,29 @@ fn startup_warnings(config: &Settings) -> Vec<String> {
         let error = File::open(path).err()?;
         Some(format!("cluster.{key}: {} can't be read: {error}", path.display()))
     });
-    let dir = config.data_dir().or_else(|| node.data_dir.clone()).filter(|path| path.exists() && !path.is_dir());
+    let dir = node.data_dir.as_ref().filter(|path| path.exists() && !path.is_dir());
     let dir = dir.map(|path| format!("node.data_dir: {} is not a directory", path.display()));
     origins.chain(files).chain(dir).map(|warning| format!("serve would not start: {warning}")).collect()
 }
 
 /// The node often runs as another user than the check, so this is only a hint.
 fn unwritable_data_dir(config: &Settings) -> Option<String> {
-    let path = config.data_dir().or_else(|| config.node.data_dir.clone()).filter(|path| !path.is_file())?;
-    let error = try_writing(&path).err()?;
+    let path = config.node.data_dir.as_ref().filter(|path| !path.is_file())?;
+    let error = try_writing(path).err()?;
     Some(format!(
         "node.data_dir: {} can't be written by this user: {error}: the user that runs the node needs write access",
         path.display()
+    ))
+}
+
+/// This is only a hint for the same reason.
+fn unusable_default_dir(config: &Settings) -> Option<String> {
+    if config.node.data_dir.is_some() || config.cluster.discovery != DiscoveryKind::None {
+        return None;
+    }
+    let error = DefaultDirs::of(config).and_then(|dirs| try_writing(dirs.folder())).err()?;
+    Some(format!(
+        "this user can't create the default data directory, so a restart would lose the values: {error}: set node.data_dir"
     ))
 }
 

@@ -50,7 +50,7 @@ pub(crate) use origin::{
 pub(crate) use proxy::ProxyConfig;
 pub use reference::reference;
 pub(crate) use secret_watch::SecretWatch;
-pub(crate) use settings::DATA_DIR;
+pub(crate) use settings::LOCAL_DATA_DIR;
 pub use settings::Settings;
 pub(crate) use values::formats::{GossipKey, MemberConfig, is_valid_authority};
 pub(crate) use values::path::expand_home;
@@ -59,6 +59,11 @@ pub(crate) use values::units::{DurationError, parse_duration};
 
 /// The maximum file size, enough for a thousand groups with every key set.
 const FILE_BYTES_MAX: u64 = 4 << 20;
+
+/// Returns the line of `[node]` that selects `dir`.
+pub(crate) fn data_dir_line(dir: &Path) -> String {
+    format!("data_dir = {}", toml::Value::from(dir.to_string_lossy().as_ref()))
+}
 
 fn read_file(path: &Path) -> Result<String, ValidationErrors> {
     let mut bytes = Vec::new();

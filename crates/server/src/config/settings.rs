@@ -8,6 +8,7 @@ use std::{
     time::Duration,
 };
 
+use etcetera::{BaseStrategy, choose_base_strategy};
 use larder::{cluster::gossip::KEY_LEN, peer::security::SecuritySettings};
 use larder_core::GROUPS_MAX;
 
@@ -35,8 +36,9 @@ use super::{
     },
 };
 
-/// The default data directory, for nodes that need one.
-pub(crate) const DATA_DIR: &str = "larder-data";
+/// Where a node that has no data directory records its locks and its queries, relative to the working directory.
+/// Version 0.2.0 also kept its journal there.
+pub(crate) const LOCAL_DATA_DIR: &str = "larder-data";
 
 /// The keys whose value is the path of a private key.
 const KEY_FILES: [&str; 5] = ["key", "etcd_key", "consul_key", "redis_key", "key_file"];
@@ -79,6 +81,10 @@ section! {
         proxy: ProxyConfig = Nested::<ProxyConfig>::new(), Default("{}");
     } and {
         pub(super) written: WrittenConfig,
+        /// The configuration file, as the command names it.
+        pub(crate) file: Option<PathBuf>,
+        /// The user's place for state. Only a configuration that was loaded for this process has one.
+        pub(crate) state_home: Option<PathBuf>,
         /// The files that hold a secret, each with the key that names the file or stands in it.
         secret_files: Vec<(String, PathBuf)>,
         /// The warnings about the file and the environment themselves.
@@ -92,7 +98,11 @@ impl Settings {
     /// Reads the file at `path`, if given, and applies the `LARDER_*` variables of this process and then `overrides`.
     /// Returns all errors, ordered by line.
     pub(crate) fn load(path: Option<&Path>, overrides: &[Override]) -> Result<Self, ValidationErrors> {
-        Self::parse_from(path, &path.map_or(Ok(String::new()), read_file)?, &environment::of_process(), overrides)
+        let text = path.map_or(Ok(String::new()), read_file)?;
+        let settings = Self::parse_from(path, &text, &environment::of_process(), overrides)?;
+        let state_home = choose_base_strategy().ok().and_then(|places| places.state_dir());
+        let state_home = state_home.filter(|home| home.is_absolute());
+        Ok(Self { file: path.map(Path::to_owned), state_home, ..settings })
     }
 
     /// Parses a configuration from `text` and applies `overrides`. Returns all errors, ordered by line.
@@ -166,14 +176,11 @@ impl Settings {
     }
 
     /// Returns the journal's directory, or `None` if this configuration uses no journal.
-    pub(crate) fn data_dir(&self) -> Option<PathBuf> {
-        let has = |mode| self.groups.values().any(|group| group.write == mode);
-        if has(WriteMode::Behind) {
-            return Some(self.node.data_dir.clone().unwrap_or_else(|| DATA_DIR.into()));
-        }
+    pub(crate) fn journal_dir(&self) -> Option<PathBuf> {
+        let writes = self.groups.values().any(|group| group.write != WriteMode::None);
         // Fencing tokens, like versions, must keep increasing across restarts.
         let keeps_locks = self.cluster.locks == LockBackendKind::Cluster;
-        self.node.data_dir.clone().filter(|_| keeps_locks || has(WriteMode::Through))
+        self.node.data_dir.clone().filter(|_| keeps_locks || writes)
     }
 
     /// Returns whether a clean stop saves the entries of the group `name`, if the node has a data directory.

@@ -100,6 +100,8 @@ pub(crate) struct DaemonParts {
     pub(crate) redis: larder_redis::RedisServer,
     pub(crate) has_redis_port: bool,
     pub(crate) proxy: Option<Arc<ProxyCounters>>,
+    /// Why a single node has no data directory.
+    pub(crate) data_dir_failure: Option<String>,
 }
 
 impl Console {

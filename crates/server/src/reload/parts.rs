@@ -123,7 +123,12 @@ fn is_unrelated(running: &Settings, new: &Settings) -> bool {
 
 /// Returns whether the running node has what `group` needs. The new file may rely on keys that need a restart.
 fn can_open(group: &GroupSection, running: &Settings, new: &Settings, has_journal: bool) -> bool {
-    let has_storage = group.write == WriteMode::None || has_journal || new.data_dir().is_none();
+    let has_storage = match group.write {
+        WriteMode::None => true,
+        WriteMode::Through => has_journal || new.journal_dir().is_none(),
+        // The next start must find the unflushed writes.
+        WriteMode::Behind => has_journal && running.node.data_dir == new.node.data_dir,
+    };
     let has_registry = group.consistency != Consistency::Strong || running.cluster.discovery == new.cluster.discovery;
     has_storage
         && has_registry

@@ -203,8 +203,13 @@ async fn reload_adds_and_removes_prefixes_for_open_connections_and_scripts() {
 
     // The node has no journal, so this group and its prefix wait for a restart.
     let behind = origin.group("write = 'behind'").replace("groups.g", "groups.late");
-    let deferred = reload(config(&format!("prefixes = ['a', 'late']\n{behind}"))).await;
-    assert_eq!(deferred, json!({ "changed": ["groups.g"], "needs_restart": ["groups.late", "redis.prefixes"] }));
+    let deferred =
+        reload(config(&format!("prefixes = ['a', 'late']\n{behind}")).replace("[node]", "[node]\ndata_dir = '/data'"))
+            .await;
+    assert_eq!(
+        deferred,
+        json!({ "changed": ["groups.g"], "needs_restart": ["node.data_dir", "groups.late", "redis.prefixes"] })
+    );
     client.assert_replies(&[("SET g:k own", "+OK"), ("GET g:k", "own"), ("GET a:k", "v")]).await;
 
     let without_port = reload(format!("{FREE_PORTS}[groups.default]\n[groups.db1]\n[groups.a]")).await;

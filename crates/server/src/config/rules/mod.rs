@@ -2,13 +2,13 @@
 //!
 //! A rule is skipped if one of its keys failed to parse, so that each problem is reported only once.
 
-use std::net::SocketAddr;
+use std::{net::SocketAddr, path::Path};
 
 use larder::cluster::locks::RedisConfig;
 use larder_core::group::{Consistency, LoadLock};
 
 use super::{
-    Settings,
+    LOCAL_DATA_DIR, Settings, data_dir_line,
     document::Document,
     error::ValidationErrors,
     keys::{DiscoveryKind, LockBackendKind, PeerProtocol, WriteMode},
@@ -70,7 +70,7 @@ pub(super) fn check(config: &Settings, document: &Document, parse_errors: &Valid
     rules.check_sharding();
     rules.check_write_modes();
     rules.check_statements();
-    rules.check_warm_restarts();
+    rules.check_journal_dir();
     rules.violations
 }
 
@@ -168,15 +168,27 @@ impl RuleChecker<'_> {
         }
     }
 
-    fn check_warm_restarts(&mut self) {
-        let Settings { node, cluster, groups, .. } = self.config;
-        let lacks_dir = cluster.discovery == DiscoveryKind::None && node.data_dir.is_none();
-        if lacks_dir && self.all_parsed(&["cluster.discovery", "node.data_dir"]) {
-            for (name, _) in groups.iter().filter(|(_, group)| group.warm_restart == Some(true)) {
-                let message = "the entries need a directory to be saved in: set node.data_dir too";
-                self.report(&format!("groups.{name}.warm_restart"), message);
-            }
+    /// A node that looked for its journal elsewhere would forget acknowledged writes, and later flush them over newer ones.
+    fn check_journal_dir(&mut self) {
+        let Settings { node, groups, .. } = self.config;
+        let Some((name, _)) = groups.iter().find(|(_, group)| group.write == WriteMode::Behind) else { return };
+        if node.data_dir.as_deref().is_some_and(Path::is_absolute) || !self.all_parsed(&["node.data_dir"]) {
+            return;
         }
+        let (key, in_use) = match &node.data_dir {
+            Some(dir) => ("node.data_dir".to_owned(), dir.as_path()),
+            None => (format!("groups.{name}.write"), Path::new(LOCAL_DATA_DIR)),
+        };
+        let advice = match in_use.canonicalize() {
+            Ok(dir) => {
+                format!("to keep what is in {}, write this under [node]: {}", in_use.display(), data_dir_line(&dir))
+            }
+            Err(_) => "set node.data_dir to an absolute path".to_owned(),
+        };
+        self.report(
+            &key,
+            format!("\"behind\" needs a data_dir that doesn't depend on the working directory: {advice}"),
+        );
     }
 
     fn check_statements(&mut self) {

@@ -165,12 +165,12 @@ fn every_error_is_reported_with_its_key_and_line() {
             "line 3: cluster.consul_session_ttl_min: expected a duration such as \"250ms\" or \"5m\", at least 1ms, at most 1m, but found \"2m\"",
         ),
         (
-            "[cluster]\ndiscovery = 'etcd'\nmin_members = 1\nname = 'c'\n[groups.a]\nwrite = 'behind'\nconsistency = 'strong'\norigin = { kind = 'directory', path = '.' }",
+            "[cluster]\ndiscovery = 'etcd'\nmin_members = 1\nname = 'c'\n[groups.a]\nwrite = 'behind'\nconsistency = 'strong'\norigin = { kind = 'directory', path = '.' }\n[node]\ndata_dir = '/d'",
             "line 6: groups.a.write: \"behind\" requires eventual consistency: set \"through\", or leave consistency out",
         ),
         (
-            "[node]\nname = 'a'\ntransport = 'http'\n[cluster]\ndiscovery = 'static'\nmembers = ['a=x:1']\n[groups.a]\nwrite = 'behind'\norigin = { kind = 'directory', path = '.' }",
-            "line 8: groups.a.write: \"behind\" needs node.transport = \"grpc\", which nodes use to replicate unflushed writes",
+            "[node]\nname = 'a'\ndata_dir = '/d'\ntransport = 'http'\n[cluster]\ndiscovery = 'static'\nmembers = ['a=x:1']\n[groups.a]\nwrite = 'behind'\norigin = { kind = 'directory', path = '.' }",
+            "line 9: groups.a.write: \"behind\" needs node.transport = \"grpc\", which nodes use to replicate unflushed writes",
         ),
         (
             "[groups.a]\nload_lock = 'on'",
@@ -186,7 +186,11 @@ fn every_error_is_reported_with_its_key_and_line() {
             "line 2: groups.a.consistency: \"strong\" needs cluster.discovery = \"etcd\" or \"consul\": only they can guarantee that a key has one owner\nline 4: groups.b.write: \"through\" needs an origin to write to: set groups.NAME.origin too",
         ),
         (
-            "[groups.a]\nwrite = 'behind'\nwrite_delay = '1d'",
+            "[groups.a]\nwrite = 'behind'\norigin = { kind = 'directory', path = '.' }\n[node]\ndata_dir = 'missing'",
+            "line 5: node.data_dir: \"behind\" needs a data_dir that doesn't depend on the working directory: set node.data_dir to an absolute path",
+        ),
+        (
+            "[groups.a]\nwrite = 'behind'\nwrite_delay = '1d'\n[node]\ndata_dir = '/d'",
             "line 2: groups.a.write: \"behind\" needs an origin to write to: set groups.NAME.origin too\nline 3: groups.a.write_delay: expected a duration such as \"250ms\" or \"5m\", at most 1h, but found \"1d\"",
         ),
         (

@@ -138,13 +138,12 @@ fn origin_flag_configures_the_default_group() {
 }
 
 #[test]
-fn data_dir_is_used_only_when_state_must_be_durable() {
+fn journal_is_used_only_when_state_must_be_durable() {
     let data_dir = |text: &str| {
         let origin = "origin = { kind = 'directory', path = '.' }";
-        Settings::parse(&format!("{text}\n{origin}"), &[]).unwrap().data_dir()
+        Settings::parse(&format!("{text}\n{origin}"), &[]).unwrap().journal_dir()
     };
-    assert_eq!(data_dir("[groups.a]\nwrite = 'behind'"), Some("larder-data".into()));
-    assert_eq!(data_dir("node.data_dir = 'x'\n[groups.a]\nwrite = 'behind'"), Some("x".into()));
+    assert_eq!(data_dir("node.data_dir = '/x'\n[groups.a]\nwrite = 'behind'"), Some("/x".into()));
     assert_eq!(data_dir("node.data_dir = 'x'\n[groups.a]\nwrite = 'through'"), Some("x".into()));
     assert_eq!(data_dir("[groups.a]\nwrite = 'through'"), None);
     assert_eq!(data_dir("node.data_dir = 'x'\n[groups.a]"), Some("x".into()), "needed for fencing tokens");

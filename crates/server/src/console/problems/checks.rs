@@ -111,6 +111,7 @@ impl NodeChecks {
             check.query(&group, daemon);
             check.requests(&group);
             check.feed(&group);
+            check.unsaved(&group, daemon);
             check.invalidations(&group);
             // The proxy fetches an evicted page again.
             if console.proxy().is_none_or(|proxy| *proxy.group != **group.name()) {
@@ -350,6 +351,15 @@ impl NodeCheck<'_> {
     fn query(&mut self, group: &Group, daemon: &DaemonParts) {
         if let Some(error) = daemon.groups.upgrade().and_then(|groups| groups.rejection(group.name())) {
             self.found(FindingKind::RejectedQuery.of_group(group), 1, Some(error.to_string()));
+        }
+    }
+
+    fn unsaved(&mut self, group: &Group, daemon: &DaemonParts) {
+        let Some(cause) = &daemon.data_dir_failure else { return };
+        let is_meant_to_be_saved = daemon.groups.upgrade().is_some_and(|groups| groups.restarts_warm(group.name()));
+        let items = group.store_stats().items();
+        if is_meant_to_be_saved && !group.cache().is_reproducible() && items > 0 {
+            self.found(FindingKind::Unsaved.of_group(group), items, Some(cause.clone()));
         }
     }
 

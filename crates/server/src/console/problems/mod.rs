@@ -62,6 +62,7 @@ pub(super) enum FindingKind {
     SplitTransactions,
     Reload,
     Certificate,
+    Unsaved,
     /// These two say what became of a member's values in one group. They are shown as a part of its crash or silence.
     NotCopied,
     Restored,
@@ -74,7 +75,7 @@ impl FindingKind {
     /// Each kind with its label in the metrics and its alert. A doubtful setting is no reason for an alert, nor is
     /// a wait that ends by itself. A purge fails because of a setting, and an invalidation waits for a member that has its
     /// own alert. etcd and Consul have their own alerts.
-    const KNOWN: [(Self, &str, &str); 39] = [
+    const KNOWN: [(Self, &str, &str); 40] = [
         (Self::Clock, "clock", ""),
         (Self::Registry, "registry", ""),
         (Self::EtcdQuota, "etcd_quota", ""),
@@ -114,12 +115,16 @@ impl FindingKind {
         (Self::SplitTransactions, "split_transactions", ""),
         (Self::Reload, "reload", "LarderReloadFailed"),
         (Self::Certificate, "certificate", "LarderCertificateExpiring"),
+        (Self::Unsaved, "unsaved", ""),
     ];
 
     /// Returns the address of the advice on this kind.
     fn runbook(self) -> String {
         if matches!(self, Self::Unsupported | Self::SplitTransactions) {
             return format!("{MANUAL}/redis.md#trying-an-application");
+        }
+        if self == Self::Unsaved {
+            return format!("{MANUAL}/operating/data-directory.md#a-node-without-a-directory");
         }
         if self == Self::Sharding {
             return format!("{MANUAL}/redis.md#changing-the-setting");
@@ -285,6 +290,9 @@ impl FindingKind {
             Self::Sharding => "Give all nodes the same setting, and restart those that you change.",
             Self::Reload => "Fix the cause and run `larder reload`. Until then, a restart may fail too.",
             Self::Certificate => "Renew it. The node picks up the new files without a restart.",
+            Self::Unsaved => {
+                "Set `node.data_dir` to a writable directory, and restart the node. That restart still loses the values. If they need not outlast one, set the group's `warm_restart = false`."
+            }
             Self::NotCopied | Self::Restored | Self::Other => "Ask that node.",
         }
     }
@@ -398,6 +406,9 @@ impl Finding {
                 format!("The certificate for the origin of {name} needs renewal")
             }
             FindingKind::Certificate => format!("The certificate of {name} needs renewal"),
+            FindingKind::Unsaved => {
+                format!("A restart would lose {} of {name}, because there is no data directory", counted("value"))
+            }
             FindingKind::Other => "A node with another version reports a problem".to_owned(),
         }
     }
@@ -515,6 +526,7 @@ mod tests {
                                 | FindingKind::MissedChanges
                                 | FindingKind::RedirectLoop
                                 | FindingKind::Unsupported
+                                | FindingKind::Unsaved
                                 | FindingKind::SplitTransactions
                         ),
                 "{kind:?}"

@@ -6,6 +6,7 @@ use larder_testkit::{
     daemon::{Daemon, FREE_PORTS, binary, command_for, config_with_data},
     http::client::{GROUP, delete_key, get_key, put_key, within},
 };
+use serde_json::json;
 
 use crate::{
     operating::{lifecycle::SHUTDOWN_TIMEOUT, reload::wait_for_log},
@@ -60,32 +61,63 @@ async fn acknowledged_writes_survive_a_crash_and_reach_the_origin() {
     sink.assert_in_order();
 }
 
+/// Asserts that a node does not start in a directory whose `larder-data` is `data`, and returns its message.
+async fn refusal_beside(data: &Path, config: &str) -> String {
+    let mut command = command_for(Path::new("sh"));
+    command.args(["-c", r#"ln -s "$0" larder-data && exec "$@""#]).arg(data).arg(binary());
+    let refused = Daemon::serve(&mut command, config, &[]);
+    assert_eq!(within(SHUTDOWN_TIMEOUT, "the refusal", refused.exit_code()).await, Some(1), "{config}");
+    refused.stderr()
+}
+
 #[tokio::test]
-async fn node_does_not_start_while_a_group_that_no_longer_writes_behind_has_unflushed_writes() {
-    for data_dir in ["", "data_dir = 'data'\n"] {
-        let sink = Sink::start().await;
-        let without_group = format!("{FREE_PORTS}{data_dir}");
-        let behind = format!("{without_group}{}", sink.group(NEVER_FLUSH));
-        let through = format!("{without_group}{}", sink.group("").replace("behind", "through"));
-        let mut daemon = Daemon::start(&behind).await;
-        put(&daemon, "a", "1").await;
-        put(&daemon, "b", "2").await;
-        daemon.kill();
-        for config in [&through, &without_group] {
-            // A daemon always gets a new directory, so the old one's journal is linked into it.
-            let mut command = command_for(Path::new("sh"));
-            command.args(["-c", r#"ln -s "$0"/*data . && exec "$@""#]).arg(daemon.file("")).arg(binary());
-            let refused = Daemon::serve(&mut command, config, &[]);
-            assert_eq!(within(SHUTDOWN_TIMEOUT, "the refusal", refused.exit_code()).await, Some(1), "{config}");
-            let message = refused.stderr();
-            assert!(message.contains(&format!("(2 in {GROUP:?})")) && message.contains("\"behind\""), "{message}");
-        }
-        daemon = daemon.kill_and_restart(&format!("{without_group}{}", sink.group("write_delay = '10ms'"))).await;
-        wait_for_metric(&daemon, "larder_write_behind_pending", 0).await;
-        daemon = daemon.kill_and_restart(&through).await;
-        daemon.wait_until_ready().await;
-        assert_eq!(daemon.send(get_key("b")).await.text(), "2");
+async fn node_does_not_start_while_it_would_leave_unflushed_writes_behind() {
+    let (dir, sink) = (tempfile::tempdir().unwrap(), Sink::start().await);
+    let through = sink.group("").replace("behind", "through");
+    let mut daemon = Daemon::start(&config(dir.path(), &sink, NEVER_FLUSH)).await;
+    put(&daemon, "a", "1").await;
+    put(&daemon, "b", "2").await;
+    daemon.kill();
+    for config in [
+        config_with_data(dir.path(), &through),
+        config_with_data(dir.path(), ""),
+        // These find the journal where 0.2.0 has kept it.
+        format!("{FREE_PORTS}{through}"),
+        FREE_PORTS.to_owned(),
+        config(&dir.path().join("elsewhere"), &sink, ""),
+    ] {
+        let message = refusal_beside(&dir.path().join("data"), &config).await;
+        assert!(message.contains(&format!("(2 in {GROUP:?})")) && message.contains("\"behind\""), "{message}");
     }
+    daemon = daemon.kill_and_restart(&config(dir.path(), &sink, "write_delay = '10ms'")).await;
+    wait_for_metric(&daemon, "larder_write_behind_pending", 0).await;
+    daemon = daemon.kill_and_restart(&config_with_data(dir.path(), &through)).await;
+    daemon.wait_until_ready().await;
+    assert_eq!(daemon.send(get_key("b")).await.text(), "2");
+}
+
+#[tokio::test]
+async fn refusal_of_a_directory_that_depends_on_the_working_directory_gives_the_line_that_keeps_it() {
+    let (dir, sink) = (tempfile::tempdir().unwrap(), Sink::start().await);
+    let mut daemon = Daemon::start(&config(dir.path(), &sink, NEVER_FLUSH)).await;
+    put(&daemon, "k", "unflushed").await;
+    daemon.kill();
+    let with_line = |line: &str| format!("{FREE_PORTS}{line}\n{}", sink.group(NEVER_FLUSH));
+    for line in ["", "data_dir = './larder-data'"] {
+        let message = refusal_beside(&dir.path().join("data"), &with_line(line)).await;
+        assert!(message.contains("doesn't depend on the working directory"), "{message}");
+        let advised = message.split_once("[node]: ").unwrap().1.lines().next().unwrap();
+        assert_eq!(Daemon::start(&with_line(advised)).await.send(get_key("k")).await.text(), "unflushed");
+    }
+}
+
+#[tokio::test]
+async fn group_that_writes_behind_waits_for_a_restart_if_the_data_directory_changes_with_it() {
+    let (dir, sink) = (tempfile::tempdir().unwrap(), Sink::start().await);
+    let daemon = Daemon::start(&format!("{FREE_PORTS}name = 'a'\ndata_dir = 'data'\n[groups.kept]")).await;
+    daemon.rewrite_config(&config_with_data(dir.path(), &format!("[groups.kept]\n{}", sink.group(""))));
+    let reloaded = daemon.post_admin("/v1/reload").await.json();
+    assert_eq!(reloaded, json!({ "changed": [], "needs_restart": ["node.data_dir", "groups.g"] }));
 }
 
 #[tokio::test]

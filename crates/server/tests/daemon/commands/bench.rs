@@ -281,8 +281,10 @@ async fn value_size_is_refused_for_a_group_with_an_origin() {
          without an origin"
     );
     for settings in ["write = 'through'", "write = 'behind'", ""] {
+        let data = tempfile::tempdir().unwrap();
         let origin = Origin::start().await;
-        let node = start_with_transport("grpc", &origin.group(settings)).await;
+        let node =
+            start_with_transport("grpc", &format!("data_dir = {:?}\n{}", data.path(), origin.group(settings))).await;
         let peer = peer_address(&node).await;
         for target in [["--node", &url(&node)], ["--peer", &peer]] {
             let flags = ["--value-size", "10", "--keys", "3", "--duration", "50ms"];

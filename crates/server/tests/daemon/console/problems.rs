@@ -308,7 +308,7 @@ async fn cookie_that_prevents_caching_is_named_unless_it_is_ignored() {
 async fn rejecting_group_is_logged_and_stays_a_problem_until_it_has_room() {
     let config = |capacity| {
         format!(
-            "{FREE_PORTS}[groups.a]\nwhen_full = 'reject'\ncapacity = '512KiB'\n\
+            "{FREE_PORTS}name = 'a'\n[groups.a]\nwhen_full = 'reject'\ncapacity = '512KiB'\n\
              [groups.b]\nwhen_full = 'reject'\ncapacity = '{capacity}'\n"
         )
     };

@@ -115,21 +115,22 @@ async fn locks_move_with_their_slots_on_join_and_leave() {
 async fn single_node_grants_immediately_but_not_twice_after_a_crash() {
     let config = "[node]\nname = \"lone\"\nlisten = \"127.0.0.1:0\"\npeer = \"127.0.0.1:0\"\nadmin = \"127.0.0.1:0\"";
     let mut node = Daemon::start(config).await;
-    let marker_file = "larder-data/locks-lone";
-    assert!(!node.file(marker_file).exists(), "nothing is written before there is a lock");
+    let folder = node.file("state/larder").read_dir().unwrap().next().unwrap().unwrap().path();
+    let marker_file = folder.join("node-lone/locks-lone");
+    assert!(!marker_file.exists(), "nothing is written before there is a lock");
     let (_, fence) = parse_grant(&node.send(acquire_request("job", TTL, Duration::ZERO)).await);
     node = node.kill_and_restart(config).await;
     let refused = node.send(acquire_request("job", TTL, Duration::ZERO)).await;
     assert_eq!(refused.problem(), (503, "no-authority".to_owned()));
     assert!(!refused.header("retry-after").is_empty());
     // Simulate a downtime longer than any lock's ttl.
-    fs::write(node.file(marker_file), "1735689600000").unwrap();
+    fs::write(&marker_file, "1735689600000").unwrap();
     node = node.kill_and_restart(config).await;
     let (token, next) = parse_grant(&node.send(acquire_request("job", TTL, Duration::ZERO)).await);
     assert!(next > fence, "{next} after {fence}");
     assert_eq!(node.send(release_request("job", &token)).await.status, 204);
     node.stop_within(LOCK_TIMEOUT).await;
-    assert!(!node.file(marker_file).exists(), "nobody holds a lock that it granted");
+    assert!(!marker_file.exists(), "nobody holds a lock that it granted");
 }
 
 #[tokio::test]

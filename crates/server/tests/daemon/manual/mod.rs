@@ -26,7 +26,10 @@ use std::{
     time::Duration,
 };
 
-use larder_testkit::loopback::{ReservedPort, free_addresses};
+use larder_testkit::{
+    daemon::STATE_ENV,
+    loopback::{ReservedPort, free_addresses},
+};
 use rustix::process::{Pid, Signal, kill_process_group};
 use tempfile::TempDir;
 
@@ -102,7 +105,7 @@ fn check_example(source: &str, example: &str) {
     let dir = tempfile::tempdir().unwrap();
     fs::write(dir.path().join("larder.toml"), example).unwrap();
     let mut check = Command::new(LARDER);
-    check.args(["check", "--config", "larder.toml"]).current_dir(&dir);
+    check.args(["check", "--config", "larder.toml"]).current_dir(&dir).env(STATE_ENV, dir.path());
     check.envs(
         ["LARDER_GOSSIP_KEY", "LARDER_ETCD_PASSWORD", "LARDER_CONSUL_TOKEN", "LARDER_WEB_TOKEN"]
             .map(|name| (name, secret)),
@@ -227,6 +230,7 @@ impl Shell {
         let mut command = Command::new("bash");
         // Keep the user's proxy, locale and Larder settings out of the test.
         command.env_clear().env("PATH", path).envs(env::var_os("HOME").map(|home| ("HOME", home)));
+        command.env(STATE_ENV, dir.path().join("state"));
         command.current_dir(&dir).stdin(Stdio::piped()).stdout(Stdio::piped()).process_group(0);
         let (sender, output) = mpsc::sync_channel(0);
         let mut shell = Self { bash: command.spawn().unwrap(), output, dir };

@@ -2,6 +2,7 @@
 
 mod access_log;
 pub(super) mod data_dir;
+mod default_dir;
 pub(super) mod lifecycle;
 mod log_failures;
 mod memory;

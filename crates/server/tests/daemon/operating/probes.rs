@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use larder_testkit::{
-    daemon::{Daemon, FREE_PORTS},
+    daemon::{Daemon, FREE_PORTS, config_with_data},
     http::client::{get, put_key, send_request, within},
     loopback::free_addresses,
     poll::poll_until,
@@ -42,7 +42,8 @@ async fn node_serves_but_is_not_ready_during_the_shutdown_delay() {
 #[tokio::test]
 async fn node_that_stops_with_dead_letters_says_so() {
     let sink = Sink::start().await;
-    let node = Daemon::start(&format!("{FREE_PORTS}{}", sink.group("write_delay = '0s'"))).await;
+    let dir = tempfile::tempdir().unwrap();
+    let node = Daemon::start(&config_with_data(dir.path(), &sink.group("write_delay = '0s'"))).await;
     assert_eq!(node.send(put_key("poison", "v")).await.status, 204);
     wait_for_metric(&node, "larder_write_behind_pending", 0).await;
     node.signal(Signal::TERM);

@@ -112,7 +112,8 @@ async fn invalid_reload_changes_nothing_and_reports_every_error() {
 #[tokio::test]
 async fn reload_adds_and_removes_groups_but_none_with_unflushed_writes() {
     let sink = Sink::start().await;
-    let without = format!("{FREE_PORTS}data_dir = 'data'\n[groups.kept]\n");
+    let dir = tempfile::tempdir().unwrap();
+    let without = format!("{FREE_PORTS}data_dir = {:?}\n[groups.kept]\n", dir.path());
     let (node, kept) = (Daemon::start(&without).await, "/v1/groups/kept/keys/k");
     assert_eq!(node.send(request(Method::PUT, kept, &[], "v")).await.status, 204);
     let regrouped = json!({"changed": ["groups.g"], "needs_restart": []});

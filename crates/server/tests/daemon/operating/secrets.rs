@@ -52,8 +52,8 @@ impl MountedSecret {
 #[tokio::test]
 async fn origin_token_follows_its_file_unless_that_is_unusable() {
     let (sink, token) = (Sink::start().await, MountedSecret::new("monday"));
-    let node =
-        Daemon::start(&format!("{FREE_PORTS}{}headers.authorization = 'file:{}'", sink.group(""), token.path())).await;
+    let group = sink.group("").replace("behind", "none");
+    let node = Daemon::start(&format!("{FREE_PORTS}{group}headers.authorization = 'file:{}'", token.path())).await;
     sink.require_token("tuesday");
     assert_eq!(node.send(get_key("early")).await.status, 502);
     token.set("tuesday\n");
@@ -68,7 +68,8 @@ async fn origin_token_follows_its_file_unless_that_is_unusable() {
 #[tokio::test]
 async fn token_that_a_reload_moves_to_a_file_follows_that_file() {
     let (sink, token) = (Sink::start().await, MountedSecret::new("monday"));
-    let config = |written: &str| format!("{FREE_PORTS}{}headers.authorization = '{written}'", sink.group(""));
+    let group = sink.group("").replace("behind", "none");
+    let config = |written: &str| format!("{FREE_PORTS}{group}headers.authorization = '{written}'");
     let node = Daemon::start(&config("monday")).await;
     node.rewrite_config(&config(&format!("file:{}", token.path())));
     assert_eq!(node.post_admin("/v1/reload").await.json(), json!({"changed": [], "needs_restart": []}));

@@ -101,22 +101,16 @@ async fn check_explains_where_the_setting_does_nothing() {
     let feed = "origin = { kind = 'redis', url = 'redis://127.0.0.1:1', listen = true }";
     let gossip = "cluster.discovery = 'gossip'\ncluster.min_members = 2\n";
     let listed = "node.name = 'a'\ncluster.discovery = 'static'\ncluster.members = ['a=127.0.0.1:5274']";
-    for (top, group, is_valid, expected) in [
-        ("", "", false, "set node.data_dir"),
-        (&format!("{gossip}cluster.gossip_timeout = '20s'"), "", true, "set it 3s above gossip_timeout"),
-        (
-            &format!("{gossip}redis.listen = '127.0.0.1:1'\n{SHARDED_DATABASES}"),
-            "copies = 2",
-            true,
-            "no effect for Redis",
-        ),
-        (gossip, "", true, "the handoff covers a restart, and copies"),
-        (listed, "copies = 2", true, "on a static member, which saves only"),
-        ("node.data_dir = 'data'", feed, true, "no effect with a change feed"),
+    for (top, group, expected) in [
+        (&*format!("{gossip}cluster.gossip_timeout = '20s'"), "", "set it 3s above gossip_timeout"),
+        (&format!("{gossip}redis.listen = '127.0.0.1:1'\n{SHARDED_DATABASES}"), "copies = 2", "no effect for Redis"),
+        (gossip, "", "the handoff covers a restart, and copies"),
+        (listed, "copies = 2", "on a static member, which saves only"),
+        ("node.data_dir = 'data'", feed, "no effect with a change feed"),
     ] {
         let (_dir, path) = write_config(&format!("{top}\n[groups.g]\nwarm_restart = true\n{group}"));
         let output = run_larder(&["check", "--config", &path]).await;
         let stderr = String::from_utf8(output.stderr).unwrap();
-        assert!(output.status.success() == is_valid && stderr.contains(expected), "{stderr}");
+        assert!(output.status.success() && stderr.contains(expected), "{stderr}");
     }
 }

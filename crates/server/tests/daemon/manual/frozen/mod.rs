@@ -7,6 +7,7 @@
 //! nothing else. The copy does not follow today's manual. These are the amendments:
 //!
 //! - The cluster in `production.md`, which gossips beyond loopback, has a `name`.
+//! - `deploy/larder.toml`, which writes behind, has the absolute path of its `data_dir`.
 
 use super::check_example;
 
