@@ -1,6 +1,10 @@
 //! [`DaemonGroups`]: opens and closes a daemon's groups, at its start and on a reload.
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
 
 use futures_util::FutureExt;
 use larder::{
@@ -110,6 +114,8 @@ pub(crate) struct DaemonGroups {
     query_file: Arc<QueryFile>,
     /// Not part of `origins`, whose lock is held during I/O.
     rejections: Rejections,
+    /// The groups that a clean stop saves, if the node has a data directory.
+    warm: Mutex<BTreeSet<String>>,
 }
 
 #[derive(Default)]
@@ -135,6 +141,7 @@ impl DaemonGroups {
             journal: files.journal.clone(),
             query_file: files.queries.clone(),
             rejections: Arc::default(),
+            warm: Mutex::default(),
             started_with: Box::new(config.clone()),
             origins: Mutex::default(),
             flushing: Mutex::new(Flushing { behind, ..Flushing::default() }),
@@ -147,6 +154,15 @@ impl DaemonGroups {
 
     pub(crate) fn write_delay(&self, group: &str) -> Option<Duration> {
         self.flushing.lock().delays.get(group).copied()
+    }
+
+    pub(crate) fn restarts_warm(&self, group: &str) -> bool {
+        self.warm.lock().contains(group)
+    }
+
+    /// Returns the groups whose saved values the node keeps, although it has been started without them.
+    pub(crate) fn unopened(&self) -> Vec<String> {
+        self.node.snapshots().unopened_groups()
     }
 
     /// Returns whether an open group has the statements with this ID.
@@ -183,7 +199,7 @@ impl DaemonGroups {
             (WriteMode::None, _) | (_, None) => OriginWrites::None,
         };
         let (core, settings) = (self.node.core(), self.settings_of(name, config));
-        let group = self.node.snapshots().open_group(core, name, self.how_kept(name, config), |prepare| {
+        let group = self.node.snapshots().open_group(core, name, self.decide_keeping(name, config), |prepare| {
             core.open_group_with(name, settings, loader.map(wrap_loader), writes, prepare)
         })?;
         if let Some(changes) = changes {
@@ -197,17 +213,22 @@ impl DaemonGroups {
     /// Replaces all settings of the open group `name`.
     pub(crate) fn update(&self, name: &str, config: &GroupSection) -> Result<(), Error> {
         self.node.core().group(name)?.parts().update_config(|settings| *settings = self.settings_of(name, config))?;
-        match self.how_kept(name, config) {
+        match self.decide_keeping(name, config) {
             Some(how) => self.node.snapshots().keep(name, how),
             None => self.node.snapshots().forget(name),
         }
         Ok(())
     }
 
-    fn how_kept(&self, name: &str, config: &GroupSection) -> Option<KeptGroup> {
-        let is_requested = config.warm_restart.is_some();
-        let how = || KeptGroup { older_origins: older_snapshots::origin_identities(config), is_requested };
-        self.started_with.restarts_warm(name, config).then(how)
+    /// Also records the answer for [`restarts_warm`](Self::restarts_warm).
+    fn decide_keeping(&self, name: &str, config: &GroupSection) -> Option<KeptGroup> {
+        if !self.started_with.restarts_warm(name, config) {
+            self.warm.lock().remove(name);
+            return None;
+        }
+        self.warm.lock().insert(name.to_owned());
+        let older_origins = older_snapshots::origin_identities(config);
+        Some(KeptGroup { older_origins, is_requested: config.warm_restart.is_some() })
     }
 
     fn settings_of(&self, name: &str, config: &GroupSection) -> GroupConfig {
@@ -236,6 +257,7 @@ impl DaemonGroups {
         self.flushing.lock().delays.retain(|name, _| stays(name));
         self.rejections.lock().retain(|name, _| stays(name));
         self.origins.lock().retain(|name, _| stays(name));
+        self.warm.lock().retain(stays);
         Ok(())
     }
 

@@ -67,6 +67,9 @@ pub(crate) struct ServeArgs {
     /// unless membership is static and every member has a node.data_dir.
     #[arg(long)]
     first_start: bool,
+    /// Drops the saved values of the groups that the node no longer has. A single node otherwise keeps them.
+    #[arg(long)]
+    drop_unused_values: bool,
     /// Sets any configuration key by its dotted path. May be repeated; the last value wins.
     /// Variables such as LARDER_GROUPS_USERS_TTL set keys too: they override the file, and flags override them.
     #[arg(long = "set", value_name = "KEY=VALUE")]
@@ -137,13 +140,21 @@ async fn serve(config: &Settings, args: ServeArgs) -> Result<(), Failure> {
         // The sender is only dropped with the runtime.
         drop(stopped.wait_for(|stopped| *stopped).await);
     };
-    let listeners = Listeners::open(config).await?;
+    let (listeners, drops_unused_values) = (Listeners::open(config).await?, args.drop_unused_values);
     let assembled =
         build_daemon(config, listeners, args.first_start, |loader| loader, wait_for_stop(stopped.clone())).await?;
     let Some(daemon) = assembled.map(|daemon| daemon.reloading_from(move || args.load_settings())) else {
         tracing::info!("stopped before it served");
         return Ok(());
     };
+    let snapshots = daemon.node().snapshots();
+    for group in snapshots.unopened_groups() {
+        if drops_unused_values {
+            snapshots.forget(&group);
+        } else {
+            tracing::warn!(group, "keeping the saved values of a group that the node does not have");
+        }
+    }
     print_addresses(&daemon);
     if daemon.node().snapshots().keeps_groups() {
         // The process ends with the node, and freeing millions of entries one by one would delay its next start.

@@ -73,18 +73,17 @@ async fn one_member_without_a_record_costs_only_its_own_values_under_a_quorum() 
 
 #[tokio::test(start_paused = true)]
 async fn saved_copy_is_not_used_if_its_owner_has_gone_on_with_another_backup() {
-    let mut cluster = filled(saving(3, Discovery::Static, 2)).await;
-    let key = cluster.key_on(2, 1);
-    cluster.put(0, &key, &key).await.unwrap();
-    cluster.shut_down(1).await;
-    sleep(5 * SECOND).await;
-    cluster.delete(0, &key).await.unwrap();
-    cluster.crash(2);
-    cluster.shut_down(0).await;
-    start(&mut cluster, &ALL);
-    sleep(5 * SECOND).await;
-    assert_eq!(cluster.read(0, &key).await, None);
-    assert!(missing_keys(&cluster, 0).await.iter().all(|missing| *missing == key));
+    for [first_backup, next_backup] in [[0, 1], [1, 0]] {
+        let mut cluster = filled(saving(3, Discovery::Static, 2)).await;
+        let key = cluster.key_on(2, first_backup);
+        cluster.shut_down(first_backup).await;
+        sleep(5 * SECOND).await;
+        cluster.delete(2, &key).await.unwrap();
+        cluster.crash(2);
+        cluster.shut_down(next_backup).await;
+        start(&mut cluster, &ALL);
+        assert_eq!(missing_keys(&cluster, 0).await, [key]);
+    }
 }
 
 #[tokio::test(start_paused = true)]

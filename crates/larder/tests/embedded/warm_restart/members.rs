@@ -30,11 +30,15 @@ struct Running {
 }
 
 impl Fleet {
-    /// Starts all members, and puts each key's name as its value, with the key as its tag.
-    async fn filled(min_members: usize) -> (Self, [Running; 3]) {
+    fn new(min_members: usize) -> Self {
         let addresses = free_addresses();
         let dirs = [(); 3].map(|()| tempfile::tempdir().unwrap());
-        let fleet = Self { dirs, addresses, list: Static::new(members(&addresses)).unwrap(), min_members };
+        Self { dirs, addresses, list: Static::new(members(&addresses)).unwrap(), min_members }
+    }
+
+    /// Starts all members, and puts each key's name as its value, with the key as its tag.
+    async fn filled(min_members: usize) -> (Self, [Running; 3]) {
+        let fleet = Self::new(min_members);
         let nodes = fleet.start_all().await;
         for key in keys() {
             let value = Value::from(key.clone()).with_tag_list(TagList::from_names([&key]).unwrap());
@@ -252,4 +256,59 @@ async fn snapshot_of_version_2_is_read() {
     assert_has_rich_value(&group).await;
     // The file has these values, and pending invalidations for them.
     assert_eq!([text(&group, "invalidated").await, text(&group, "tagged").await], [None, None]);
+}
+
+#[tokio::test]
+async fn single_node_takes_its_values_into_a_new_cluster() {
+    let fleet = Fleet::new(2);
+    let single = Running::open(Node::builder().data_dir(fleet.dirs[0].path()).start().await.unwrap());
+    for key in keys() {
+        single.group.put(&key, key.clone()).await.unwrap();
+    }
+    single.stop().await;
+    let nodes = fleet.start_all().await;
+    nodes[1].assert_has(keys()).await;
+}
+
+/// Never change these files: every release must read them. The member `c` had crashed, so its values are second copies.
+#[tokio::test]
+async fn snapshot_of_version_3_is_read() {
+    let fleet = Fleet::new(2);
+    fs::write(fleet.dirs[0].path().join("snapshot"), include_bytes!("snapshot_v3_a.bin")).unwrap();
+    fs::write(fleet.dirs[1].path().join("snapshot"), include_bytes!("snapshot_v3_b.bin")).unwrap();
+    let start = |index| fleet.start_without_group(index, &fleet.dirs[index]);
+    let nodes = join_all([0, 1, 2].map(start)).await;
+    let groups = Vec::from_iter(nodes.iter().map(|node| node.plain_group("plain").copies(2).open().unwrap()));
+    in_time(nodes[2].ready()).await.unwrap();
+    assert_has_rich_value(&groups[2]).await;
+    for number in 0..20 {
+        // The files have a pending invalidation of the key 0, and a mark for the tag of the key 1.
+        assert_eq!(text(&groups[2], &number.to_string()).await, (number > 1).then(|| number.to_string()));
+    }
+}
+
+#[tokio::test]
+async fn zz_generate() {
+    let fleet = Fleet::new(2);
+    let start = |index| fleet.start_without_group(index, &fleet.dirs[index]);
+    let mut nodes = join_all([0, 1, 2].map(start)).await;
+    let mut groups = Vec::from_iter(nodes.iter().map(|node| node.plain_group("plain").copies(2).open().unwrap()));
+    for node in &nodes { node.ready().await.unwrap(); }
+    groups[0].put("rich", rich_value()).await.unwrap();
+    for number in 0..20 {
+        let key = number.to_string();
+        groups[0].put(&key, Value::from(key.clone()).with_tag_list(TagList::from_names([&key]).unwrap())).await.unwrap();
+    }
+    groups[0].core().invalidate_tags(&["1"], SHORT_WAIT).await.unwrap();
+    tokio::time::sleep(Duration::from_secs(3)).await;
+    let owner = nodes[0].core().place("plain", b"0").owner.unwrap();
+    println!("owner of 0: {owner}");
+    drop((nodes.pop(), groups.pop()));
+    tokio::time::sleep(Duration::from_millis(300)).await;
+    println!("{:?}", groups[0].core().invalidate("0", SHORT_WAIT).await);
+    println!("{:?}", groups[0].core().invalidate_tags(&["0"], SHORT_WAIT).await);
+    join_all(nodes.iter().map(Node::shutdown)).await;
+    for (index, name) in ["a", "b"].into_iter().enumerate() {
+        fs::copy(fleet.dirs[index].path().join("snapshot"), format!("/tmp/w/snapshot_v3_{name}.bin")).unwrap();
+    }
 }

@@ -244,7 +244,10 @@ async fn any_run_in_between_voids_the_snapshot() {
         let node = builder.start().await.unwrap();
         let group = node.plain_group("plain").warm_restart(!matches!(run, "setting off" | "older build"));
         let group = group.open().unwrap();
-        let is_warm = matches!(run, "crash" | "overlapping" | "clean");
+        if run == "cluster" {
+            in_time(node.ready()).await.unwrap();
+        }
+        let is_warm = matches!(run, "crash" | "cluster" | "overlapping" | "clean");
         assert_eq!(group.core().store_stats().items(), if is_warm { 3 } else { 0 }, "{run}");
         if run == "overlapping" {
             drop(machine.builder().start().await.unwrap());
@@ -252,10 +255,32 @@ async fn any_run_in_between_voids_the_snapshot() {
         if run != "crash" {
             in_time(node.shutdown()).await;
         }
-        assert_eq!(machine.snapshot().exists(), matches!(run, "older build" | "clean"), "{run}");
+        assert_eq!(machine.snapshot().exists(), matches!(run, "cluster" | "older build" | "clean"), "{run}");
         fs::write(machine.snapshot(), old).unwrap();
         assert_eq!(machine.restored_count().await, 0, "{run}");
     }
+}
+
+#[tokio::test]
+async fn values_of_a_group_that_is_not_opened_wait_for_the_next_start() {
+    let machine = Machine::new();
+    machine.save(3).await;
+    for other_group in [None, Some("other")] {
+        let node = machine.builder().start().await.unwrap();
+        let _group = other_group.map(|name| node.plain_group(name).open().unwrap());
+        in_time(node.shutdown()).await;
+    }
+    assert_eq!(machine.restored_count().await, 3);
+}
+
+#[tokio::test]
+async fn start_that_fails_before_it_serves_keeps_the_snapshot() {
+    let machine = Machine::new();
+    machine.save(3).await;
+    let (_taken, address) = crate::bind().await;
+    let member = machine.builder().name("a").listen(address).members([format!("a={address}")]);
+    member.consent_dir(machine.dir.path()).start().await.unwrap_err();
+    assert_eq!(machine.restored_count().await, 3);
 }
 
 #[tokio::test]

@@ -106,11 +106,14 @@ impl NodeChecks {
         check.fences(daemon);
         check.registry(console, daemon);
         check.etcd_quota(daemon);
+        check.unused_values(daemon);
         let mut other_letters = console.journal.as_ref().map_or(0, |journal| journal.stats().held.dead_letters);
         for group in node.groups() {
             check.query(&group, daemon);
             check.requests(&group);
             check.feed(&group);
+            check.unsaved(&group, daemon);
+            check.losses(&group);
             check.invalidations(&group);
             // The proxy fetches an evicted page again.
             if console.proxy().is_none_or(|proxy| *proxy.group != **group.name()) {
@@ -269,7 +272,7 @@ impl NodeCheck<'_> {
         self.next.crashes = crashes;
     }
 
-    /// Lists the slots that lack a copy, with the reason if they can't get one, and those that were lately lost.
+    /// Lists the slots that lack a copy, with the reason if they can't get one.
     fn copies(&mut self, group: &Group) {
         let Some(stats) = group.copies().map(|copies| copies.stats()) else { return };
         if stats.slots_without_copy > 0 {
@@ -288,8 +291,15 @@ impl NodeCheck<'_> {
             let detail = (stats.slots_without_backup > 0).then(|| format!("no member can hold a copy: {reason}"));
             self.found(FindingKind::Copies.of_group(group), stats.slots_without_copy as u64, detail);
         }
+    }
+
+    /// Lists the slots whose values wait for absent nodes, and those that were lately lost.
+    fn losses(&mut self, group: &Group) {
+        let stats = group.saving().stats();
         if stats.awaited_slots > 0 {
-            self.found(FindingKind::AwaitedSlots.of_group(group), stats.awaited_slots as u64, None);
+            let missing = stats.missing_members.join(", ");
+            let detail = (!missing.is_empty()).then(|| format!("saved values wait for {missing}"));
+            self.found(FindingKind::AwaitedSlots.of_group(group), stats.awaited_slots as u64, detail);
         }
         let topic = FindingKind::LostValues.of_group(group);
         let mut run = self.last.runs.remove(&topic).unwrap_or_default();
@@ -350,6 +360,22 @@ impl NodeCheck<'_> {
     fn query(&mut self, group: &Group, daemon: &DaemonParts) {
         if let Some(error) = daemon.groups.upgrade().and_then(|groups| groups.rejection(group.name())) {
             self.found(FindingKind::RejectedQuery.of_group(group), 1, Some(error.to_string()));
+        }
+    }
+
+    fn unsaved(&mut self, group: &Group, daemon: &DaemonParts) {
+        let Some(cause) = &daemon.data_dir_failure else { return };
+        let is_meant_to_be_saved = daemon.groups.upgrade().is_some_and(|groups| groups.restarts_warm(group.name()));
+        let items = group.store_stats().items();
+        if is_meant_to_be_saved && !group.cache().is_reproducible() && items > 0 {
+            self.found(FindingKind::Unsaved.of_group(group), items, Some(cause.clone()));
+        }
+    }
+
+    fn unused_values(&mut self, daemon: &DaemonParts) {
+        let groups = daemon.groups.upgrade().map(|groups| groups.unopened()).unwrap_or_default();
+        if !groups.is_empty() {
+            self.found(FindingKind::UnusedValues.of_node(), groups.len() as u64, Some(groups.join(", ")));
         }
     }
 

@@ -62,6 +62,8 @@ pub(super) enum FindingKind {
     SplitTransactions,
     Reload,
     Certificate,
+    Unsaved,
+    UnusedValues,
     /// These two say what became of a member's values in one group. They are shown as a part of its crash or silence.
     NotCopied,
     Restored,
@@ -74,7 +76,7 @@ impl FindingKind {
     /// Each kind with its label in the metrics and its alert. A doubtful setting is no reason for an alert, nor is
     /// a wait that ends by itself. A purge fails because of a setting, and an invalidation waits for a member that has its
     /// own alert. etcd and Consul have their own alerts.
-    const KNOWN: [(Self, &str, &str); 39] = [
+    const KNOWN: [(Self, &str, &str); 41] = [
         (Self::Clock, "clock", ""),
         (Self::Registry, "registry", ""),
         (Self::EtcdQuota, "etcd_quota", ""),
@@ -114,12 +116,20 @@ impl FindingKind {
         (Self::SplitTransactions, "split_transactions", ""),
         (Self::Reload, "reload", "LarderReloadFailed"),
         (Self::Certificate, "certificate", "LarderCertificateExpiring"),
+        (Self::Unsaved, "unsaved", ""),
+        (Self::UnusedValues, "unused_values", ""),
     ];
 
     /// Returns the address of the advice on this kind.
     fn runbook(self) -> String {
         if matches!(self, Self::Unsupported | Self::SplitTransactions) {
             return format!("{MANUAL}/redis.md#trying-an-application");
+        }
+        if self == Self::UnusedValues {
+            return format!("{MANUAL}/operating/deploys.md#warm-restarts");
+        }
+        if self == Self::Unsaved {
+            return format!("{MANUAL}/operating/data-directory.md#a-node-without-a-directory");
         }
         if self == Self::Sharding {
             return format!("{MANUAL}/redis.md#changing-the-setting");
@@ -200,10 +210,10 @@ impl FindingKind {
                 "Check the member's machine and the network: it may be paused, cut off or down. This notice ends after 10 minutes."
             }
             Self::AwaitedSlots => {
-                "Repair the network, and don't restart the absent nodes: they may have the only values. After 30 seconds, the slots start empty."
+                "Start the members that have stopped. If absent nodes are still running, repair the network and don't restart them: they may have the only values. The slots start empty after 30 seconds, and after two minutes if their values were saved, unless a static list has those members."
             }
             Self::LostValues => {
-                "Look in the logs for two nodes that failed together, or for a network split without `min_members`. Clients must write the values again. This notice ends after 10 minutes."
+                "Look in the logs for two nodes that failed together, a network split without `min_members`, or saved values that were dropped. Clients must write the values again. This notice ends after 10 minutes."
             }
             Self::Copies => {
                 "Don't stop any node until this clears. Each copy needs another member that keeps copies of the group, and has room in its `capacity`."
@@ -285,6 +295,12 @@ impl FindingKind {
             Self::Sharding => "Give all nodes the same setting, and restart those that you change.",
             Self::Reload => "Fix the cause and run `larder reload`. Until then, a restart may fail too.",
             Self::Certificate => "Renew it. The node picks up the new files without a restart.",
+            Self::Unsaved => {
+                "Set `node.data_dir` to a writable directory, and restart the node. That restart still loses the values. If they need not outlast one, set the group's `warm_restart = false`."
+            }
+            Self::UnusedValues => {
+                "Add those groups again, or the flag such as `--redis` that has defined them. To drop their values, start the node once with `--drop-unused-values`."
+            }
             Self::NotCopied | Self::Restored | Self::Other => "Ask that node.",
         }
     }
@@ -398,6 +414,12 @@ impl Finding {
                 format!("The certificate for the origin of {name} needs renewal")
             }
             FindingKind::Certificate => format!("The certificate of {name} needs renewal"),
+            FindingKind::Unsaved => {
+                format!("A restart would lose {} of {name}, because there is no data directory", counted("value"))
+            }
+            FindingKind::UnusedValues => {
+                format!("The node {name} keeps the saved values of {} that it does not have", counted("group"))
+            }
             FindingKind::Other => "A node with another version reports a problem".to_owned(),
         }
     }
@@ -515,6 +537,8 @@ mod tests {
                                 | FindingKind::MissedChanges
                                 | FindingKind::RedirectLoop
                                 | FindingKind::Unsupported
+                                | FindingKind::Unsaved
+                                | FindingKind::UnusedValues
                                 | FindingKind::SplitTransactions
                         ),
                 "{kind:?}"

@@ -15,7 +15,10 @@ use super::{
     reload::wait_for_log,
     secrets::{MountedSecret, ROTATED},
 };
-use crate::support::{redis_client::SHARDED_DATABASES, sink::Sink};
+use crate::{
+    console::problems::{assert_says, named},
+    support::{redis_client::SHARDED_DATABASES, sink::Sink},
+};
 
 const STOP_TIME: Duration = Duration::from_secs(30);
 
@@ -40,6 +43,27 @@ async fn entries_outlast_clean_stops_but_no_crash() {
     let daemon = Daemon::start(&config).await;
     assert_eq!(daemon.send(get_key("k")).await.text(), "v");
     assert_eq!(daemon.kill_and_restart(&config).await.send(get_key("k")).await.status, 404);
+}
+
+#[tokio::test]
+async fn node_keeps_the_values_of_a_forgotten_group_until_it_is_told_to_drop_them() {
+    let dir = tempfile::tempdir().unwrap();
+    let (with_group, without) = (sessions(dir.path(), true), config_with_data(dir.path(), "[groups.other]\n"));
+    put_and_stop(Daemon::start(&with_group).await).await;
+    let daemon = Daemon::start(&without).await;
+    let problem = named(&daemon, "unused_values").await;
+    assert_says(&problem, "detail", "g");
+    assert_says(&problem, "advice", "--drop-unused-values");
+    daemon.stop_within(STOP_TIME).await;
+
+    let daemon = Daemon::start(&without).await;
+    daemon.rewrite_config(&format!("{without}[groups.g]\n"));
+    assert_eq!(daemon.post_admin("/v1/reload").await.status, 200);
+    assert_eq!(daemon.send(get_key("k")).await.text(), "v");
+    daemon.stop_within(STOP_TIME).await;
+
+    Daemon::start_with_flags(&without, &["--drop-unused-values"]).await.stop_within(STOP_TIME).await;
+    assert_eq!(Daemon::start(&with_group).await.send(get_key("k")).await.status, 404);
 }
 
 #[tokio::test]
@@ -101,22 +125,15 @@ async fn check_explains_where_the_setting_does_nothing() {
     let feed = "origin = { kind = 'redis', url = 'redis://127.0.0.1:1', listen = true }";
     let gossip = "cluster.discovery = 'gossip'\ncluster.min_members = 2\n";
     let listed = "node.name = 'a'\ncluster.discovery = 'static'\ncluster.members = ['a=127.0.0.1:5274']";
-    for (top, group, is_valid, expected) in [
-        ("", "", false, "set node.data_dir"),
-        (&format!("{gossip}cluster.gossip_timeout = '20s'"), "", true, "set it 3s above gossip_timeout"),
-        (
-            &format!("{gossip}redis.listen = '127.0.0.1:1'\n{SHARDED_DATABASES}"),
-            "copies = 2",
-            true,
-            "no effect for Redis",
-        ),
-        (gossip, "", true, "the handoff covers a restart, and copies"),
-        (listed, "copies = 2", true, "on a static member, which saves only"),
-        ("node.data_dir = 'data'", feed, true, "no effect with a change feed"),
+    for (top, group, expected) in [
+        (&*format!("{gossip}cluster.gossip_timeout = '20s'"), "", "set it 3s above gossip_timeout"),
+        (&format!("{gossip}redis.listen = '127.0.0.1:1'\n{SHARDED_DATABASES}"), "copies = 2", "no effect for Redis"),
+        (listed, "origin = { kind = 'directory', path = '.' }", "in a cluster, whose members save only"),
+        ("node.data_dir = 'data'", feed, "no effect with a change feed"),
     ] {
         let (_dir, path) = write_config(&format!("{top}\n[groups.g]\nwarm_restart = true\n{group}"));
         let output = run_larder(&["check", "--config", &path]).await;
         let stderr = String::from_utf8(output.stderr).unwrap();
-        assert!(output.status.success() == is_valid && stderr.contains(expected), "{stderr}");
+        assert!(output.status.success() && stderr.contains(expected), "{stderr}");
     }
 }
