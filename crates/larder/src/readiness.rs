@@ -2,10 +2,15 @@
 
 use larder_core::{Error, ErrorKind, Node};
 
+use crate::node::reachability::FirstContact;
+
 /// Checks that the node can serve requests, and returns the reason if it cannot.
-pub(crate) fn check(node: &Node, is_draining: bool) -> Result<(), Error> {
+pub(crate) fn check(node: &Node, first_contact: Option<&FirstContact>, is_draining: bool) -> Result<(), Error> {
     if is_draining {
         return Err(Error::new(ErrorKind::Draining, "The node is leaving: send requests to another one."));
+    }
+    if let Some(problem) = first_contact.and_then(|contact| contact.problem(node)) {
+        return Err(Error::new(ErrorKind::NoAuthority, problem));
     }
     if !node.view().is_serving() {
         let detail = "The node is not a serving member of the cluster: check that it is in the member list.";
@@ -77,7 +82,7 @@ mod tests {
 
     async fn change_until_ready(nodes: &[(Node, Group); 2], state_of_a: MemberState) {
         nodes.iter().for_each(|(node, _)| node.change_view(view(state_of_a, MemberState::Serving)).unwrap());
-        while check(&nodes[1].0, false).is_err() {
+        while check(&nodes[1].0, None, false).is_err() {
             sleep(LATENCY).await;
         }
     }

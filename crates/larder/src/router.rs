@@ -93,6 +93,7 @@ impl Node {
 
     fn router_with(&self, client_api: &MethodRouter<Arc<NodeApi>>) -> Router {
         let api = NodeApi::new(self.core().clone(), self.locks().clone(), self.draining(), self.security().clone());
+        api.follow_start_of(self);
         let draining = self.draining();
         let monitoring = any(async move |State(api): State<Arc<NodeApi>>, request: Request| {
             answer_monitoring(&api, &draining, &request.into_parts().0).await.unwrap_or_else(Response::from)

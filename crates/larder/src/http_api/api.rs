@@ -45,6 +45,7 @@ use super::{
 };
 use crate::{
     metrics::{COMMIT, MetricSources, ProxyStats},
+    node::reachability::FirstContact,
     readiness,
 };
 
@@ -52,6 +53,7 @@ use crate::{
 pub struct NodeApi {
     node: Node,
     draining: watch::Receiver<bool>,
+    first_contact: OnceLock<FirstContact>,
     groups: ServedGroups,
     uploads: UploadLimiter,
     downloads: Arc<DownloadBudget>,
@@ -75,6 +77,11 @@ pub const UNKNOWN_HOST_HEADER: &str = "larder-unknown-host";
 
 #[doc(hidden)]
 impl NodeApi {
+    /// Lets the readiness check say why `node` takes no keys while it joins. Only the first call counts.
+    pub fn follow_start_of(&self, node: &crate::Node) {
+        self.first_contact.get_or_init(|| node.first_contact.clone());
+    }
+
     /// Sets how a purge learns that its host probably has no pages. Only the first call counts.
     pub fn set_host_check(&self, is_unknown: impl Fn(&[u8]) -> bool + Send + Sync + 'static) {
         self.is_unknown_host.get_or_init(|| Box::new(is_unknown));
@@ -102,6 +109,7 @@ impl NodeApi {
             owner_gets: OwnerGets::new(&node),
             node,
             draining,
+            first_contact: OnceLock::new(),
             groups,
             uploads,
             downloads: DownloadBudget::new(),
@@ -168,7 +176,7 @@ impl NodeApi {
 
     /// Checks that the node can serve requests, and returns the reason if it cannot.
     pub fn check_ready(&self) -> Result<(), Problem> {
-        Ok(readiness::check(&self.node, *self.draining.borrow())?)
+        Ok(readiness::check(&self.node, self.first_contact.get(), *self.draining.borrow())?)
     }
 
     /// Handles a request for `/healthz`, `/readyz` or `/metrics`.

@@ -63,7 +63,7 @@ impl Node {
             groups: self.core().groups(),
             locks: self.locks().clone(),
             security: self.security().stats(),
-            is_ready: readiness::check(self.core(), *self.draining().borrow()).is_ok(),
+            is_ready: readiness::check(self.core(), Some(&self.first_contact), *self.draining().borrow()).is_ok(),
             commit: COMMIT,
             problems: Vec::new(),
             redis: None,

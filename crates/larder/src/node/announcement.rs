@@ -2,7 +2,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use larder_core::{GroupsExpected, MemberState, Members, Membership, Node, roll_call::RollCall};
+use larder_core::{GroupsExpected, MemberState, Members, Membership, Node, Ring, roll_call::RollCall};
 use larder_peer::grpc::PeerEndpoint;
 use tokio::{
     sync::watch,
@@ -12,6 +12,7 @@ use tokio::{
 use super::{
     NodeBuilder,
     discovery::{MemberSource, Registration},
+    reachability::FirstContact,
     ready::POLL_INTERVAL,
 };
 
@@ -45,15 +46,37 @@ pub(super) fn announced_over_link(dns: Arc<dyn Membership>, node: &NodeBuilder) 
     Arc::new(RollCall::new(dns, node.identity(), node.grpc_transport()))
 }
 
-/// Returns whether the node `name` would take keys from a peer, which it must not do before its program can hold them.
-/// An operator's list, which the program's own membership may be, gives it the keys regardless.
-pub(super) fn must_defer(source: &MemberSource, members: &Members, name: &str) -> bool {
-    has_serving_peer(members, name)
-        && match source.registration {
+/// What a node's announcement as serving waits for. A node that waits for neither is announced during its start.
+#[derive(Clone, Copy)]
+pub(super) struct AnnouncementPlan {
+    /// The node would take keys from a peer, which it must not do before its program can hold them.
+    pub(super) awaits_program: bool,
+    /// See [`FirstContact`].
+    pub(super) awaits_contact: bool,
+}
+
+impl AnnouncementPlan {
+    pub(super) fn new(node: &NodeBuilder, source: &MemberSource, members: &Members, has_listener: bool) -> Self {
+        let name = node.name_or_default();
+        // An operator's list, which the program's own membership may be, gives the node its keys regardless.
+        let decides_on_keys = match source.registration {
             Registration::Own => true,
             Registration::External => has_announced_peer(&*source.membership),
-            Registration::Unknown => !members.lists_as_serving(name),
-        }
+            Registration::Unknown => !members.lists_as_serving(&name),
+        };
+        let awaits_program = node.server.is_some() || decides_on_keys && has_serving_peer(members, &name);
+        let expects_peers = node.quorum() > 1 || members.iter().any(|member| member.name != name);
+        // A program can mount the service only after the start, and its first requests need an owner.
+        let can_wait = awaits_program || has_listener && expects_peers;
+        // Without claims, peers don't call a member that has no keys.
+        let gets_calls = node.uses_grpc() && node.ring == Ring::Slots;
+        let awaits_contact = decides_on_keys && gets_calls && can_wait;
+        Self { awaits_program, awaits_contact }
+    }
+
+    pub(super) fn is_deferred(self) -> bool {
+        self.awaits_program || self.awaits_contact
+    }
 }
 
 /// Returns whether a peer that DNS lists has said that it serves. Nodes that start together only presume that of each
@@ -71,32 +94,44 @@ fn has_announced_peer(membership: &dyn Membership) -> bool {
 pub(super) struct DeferredAnnouncement {
     pub(super) core: Node,
     pub(super) source: MemberSource,
-    /// The endpoint, if the program has to mount it.
-    pub(super) mounted: Option<PeerEndpoint>,
+    pub(super) endpoint: PeerEndpoint,
+    /// Whether the program has to mount the endpoint.
+    pub(super) is_mounted: bool,
+    pub(super) awaits_program: bool,
+    pub(super) first_contact: FirstContact,
     pub(super) has_opened_groups: watch::Receiver<bool>,
 }
 
 impl DeferredAnnouncement {
-    /// Announces the node as serving once its program has a group and answers calls, or once no other member serves.
+    /// Announces the node as serving once it can hold keys, and is in contact with its cluster.
     pub(super) async fn run(self) {
+        let contact = self.first_contact.wait(&self.core, &self.endpoint, self.source.registration);
+        tokio::join!(biased; contact, self.wait_until_prepared());
+        announce_serving(&*self.source.membership).await;
+    }
+
+    /// Waits until the program has a group and answers calls and the node has the marks, or no other member serves.
+    async fn wait_until_prepared(&self) {
+        if !self.awaits_program {
+            return;
+        }
         if self.source.registration == Registration::External {
             let _in_time = timeout(LISTED_GROUPS_WAIT, self.wait_for_program()).await;
         } else {
             self.wait_for_program().await;
         }
         wait_for_marks(&self.core).await;
-        announce_serving(&*self.source.membership).await;
     }
 
     async fn wait_for_program(&self) {
-        let Self { core, mounted, has_opened_groups, .. } = self;
+        let Self { core, endpoint, is_mounted, has_opened_groups, .. } = self;
         let mut groups_deadline = Instant::now() + GROUPS_WAIT;
         while has_serving_peer(core.view().members(), core.name()) {
             if !core.groups().is_empty() {
                 groups_deadline = groups_deadline.min(Instant::now() + NEXT_GROUPS_WAIT);
             }
             let has_groups = *has_opened_groups.borrow() || Instant::now() >= groups_deadline;
-            if has_groups && mounted.as_ref().is_none_or(PeerEndpoint::was_called) {
+            if has_groups && (!is_mounted || endpoint.was_called()) {
                 break;
             }
             sleep(POLL_INTERVAL).await;

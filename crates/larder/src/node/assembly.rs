@@ -12,10 +12,10 @@ use tokio::{net::TcpListener, sync::watch, task::JoinSet};
 use super::{
     Node, NodeBuilder, OwnedEndpoint,
     addresses::no_address,
-    announcement::{DeferredAnnouncement, expect_groups},
+    announcement::{AnnouncementPlan, DeferredAnnouncement, expect_groups},
     discovery::MemberSource,
     quorum::{QuorumLocks, missing_quorum_error},
-    reachability::{PeerSetup, ReachabilityCheck},
+    reachability::{FirstContact, PeerSetup, ReachabilityCheck},
     shutdown::{StopOnDrop, Supervisor},
 };
 
@@ -26,8 +26,7 @@ pub(super) enum ServedBy {
     Address {
         /// `None` if the program's own server answers at the node's address.
         listener: Option<TcpListener>,
-        /// Whether the node stays a joining member for now.
-        is_deferred: bool,
+        plan: AnnouncementPlan,
     },
     #[cfg(feature = "test-util")]
     TestCluster(super::test_cluster::TestEndpoint),
@@ -82,7 +81,7 @@ impl NodeBuilder {
             snapshots: self.snapshots.clone(),
             is_private: !stops_on_drop && self.settings.discovery.is_none(),
         };
-        self.meet_peers(&mut supervisor, served_by, setup);
+        let first_contact = self.meet_peers(&mut supervisor, served_by, setup);
         let member_tasks = [
             keep_records(core.clone(), supervisor.journal.subscribe()).boxed(),
             core.clone().follow(membership.clone()).boxed(),
@@ -112,6 +111,7 @@ impl NodeBuilder {
             endpoint: Arc::new(OwnedEndpoint(endpoint)),
             security: self.security,
             is_mounted: setup == Some(PeerSetup::Mounted),
+            first_contact,
             has_opened_groups,
             join_timeout: self.settings.join_timeout,
             listen_address,
@@ -218,7 +218,7 @@ impl NodeBuilder {
     }
 
     /// Spawns the tasks that answer the peers, announce the node to them, and check that they can call it.
-    fn meet_peers(&self, supervisor: &mut Supervisor, served_by: ServedBy, setup: Option<PeerSetup>) {
+    fn meet_peers(&self, supervisor: &mut Supervisor, served_by: ServedBy, setup: Option<PeerSetup>) -> FirstContact {
         let Supervisor { core, source, endpoint, has_opened_groups, startup_tasks, .. } = supervisor;
         let is_server = self.server.is_some();
         let when_open = |task| if is_server { run_after(has_opened_groups.subscribe(), task).boxed() } else { task };
@@ -228,17 +228,25 @@ impl NodeBuilder {
             let expected = expect_groups(core.expect_groups(), core.name().to_string(), members);
             startup_tasks.spawn(expected.map(move |()| snapshots.stop_expecting_groups()).boxed());
         }
+        let setting_names = self.server.as_ref().map(|server| server.setting_names).unwrap_or_default();
+        let first_contact = match &served_by {
+            ServedBy::Address { plan, .. } if plan.awaits_contact => FirstContact::awaited(setting_names),
+            _ => FirstContact::default(),
+        };
         match served_by {
             ServedBy::Nobody => {}
-            ServedBy::Address { listener, is_deferred } => {
+            ServedBy::Address { listener, plan } => {
                 if let Some(listener) = listener {
                     supervisor.listener.spawn(when_open(endpoint.serve(listener).boxed()));
                 }
-                if is_deferred {
+                if plan.is_deferred() {
                     let announcement = DeferredAnnouncement {
                         core: core.clone(),
                         source: source.clone(),
-                        mounted: (setup == Some(PeerSetup::Mounted)).then(|| endpoint.clone()),
+                        endpoint: endpoint.clone(),
+                        is_mounted: setup == Some(PeerSetup::Mounted),
+                        awaits_program: plan.awaits_program,
+                        first_contact: first_contact.clone(),
                         has_opened_groups: has_opened_groups.subscribe(),
                     };
                     startup_tasks.spawn(when_open(announcement.run().boxed()));
@@ -253,13 +261,15 @@ impl NodeBuilder {
             let check = ReachabilityCheck {
                 core: core.clone(),
                 endpoint: endpoint.clone(),
+                first_contact: first_contact.clone(),
                 transport: self.grpc_transport(),
                 registration: source.registration,
                 setup,
-                setting_names: self.server.as_ref().map(|server| server.setting_names).unwrap_or_default(),
+                setting_names,
             };
             startup_tasks.spawn(when_open(check.run().boxed()));
         }
+        first_contact
     }
 }
 

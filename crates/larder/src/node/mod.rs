@@ -22,6 +22,7 @@ use self::{
     assembly::ServedBy,
     consent_file::ConsentFile,
     discovery::{Discovery, MemberSource},
+    reachability::FirstContact,
     server::{RegistryHandle, ServerSetup},
     settings::ClusterSettings,
     shutdown::StopOnDrop,
@@ -39,7 +40,7 @@ pub(crate) mod drain;
 mod gossip;
 mod join;
 pub(crate) mod quorum;
-mod reachability;
+pub(crate) mod reachability;
 mod ready;
 #[cfg(feature = "tls")]
 mod security;
@@ -120,6 +121,7 @@ pub struct Node {
     security: Security,
     /// Whether the program has to mount the endpoint.
     is_mounted: bool,
+    pub(crate) first_contact: FirstContact,
     /// Set by [`ready`](Self::ready), after which the node does not wait for a first group.
     has_opened_groups: watch::Sender<bool>,
     join_timeout: Duration,
@@ -428,7 +430,8 @@ impl NodeBuilder {
     ///
     /// Nodes that start together wait for about two seconds at most until they agree on the owners, so that their
     /// first gets cost one load. A node that registers in a running cluster takes no keys until its first group opens,
-    /// for ten seconds at most. If the future is dropped, the node leaves in the background.
+    /// for ten seconds at most. It also takes none until a peer has reached it at its [address](Self::advertise). If the
+    /// future is dropped, the node leaves in the background.
     ///
     /// If no seed answers within 2 s, the node continues alone and keeps trying. A key that is loading when it moves to
     /// the new node may be loaded twice, unless you call `ready` before the first get.

@@ -66,8 +66,11 @@ impl Node {
 
     fn unready_reason(&self) -> Option<String> {
         let quorum = self.core.check_quorum();
+        let missing_contact = self.first_contact.problem(&self.core);
         let reason = if self.is_mounted && !self.endpoint.0.was_called() {
             "mount node.peer_service() in the server at the address in .advertise(...), or call .listen(address)"
+        } else if let Some(problem) = &missing_contact {
+            problem
         } else if !self.view().is_serving() && self.core.is_awaiting_marks() {
             "it is still fetching its peers' invalidations; check that they are reachable, or raise .join_timeout(...)"
         } else if !self.view().is_serving() {

@@ -85,6 +85,9 @@ impl NodeBuilder {
     ///
     /// A node that listens on `0.0.0.0` needs this. So does a node without a listener, whose program mounts
     /// [`Node::peer_service`](super::Node::peer_service): give the `host:port` of that server.
+    ///
+    /// A node that joins a cluster takes no keys until a peer has reached it at this address, unless a fixed list of
+    /// [`members`](Self::members) assigns them. [`ready`](super::Node::ready) and the log say what it is waiting for.
     pub fn advertise(mut self, address: impl Display) -> Self {
         self.settings.advertise = Some(address.to_string());
         self

@@ -10,7 +10,7 @@ use tokio::{
 
 use super::{
     Node, NodeBuilder,
-    announcement::{announced_over_link, must_defer},
+    announcement::{AnnouncementPlan, announced_over_link},
     assembly::ServedBy,
     discovery::{Discovered, MemberSource, Registration},
     invalid,
@@ -22,8 +22,8 @@ use super::{
 /// A node that the members have accepted.
 struct Started {
     node: Node,
-    /// Whether the node has been announced as serving. If not, one of its tasks does that later.
-    is_announced: bool,
+    /// Whether the node is announced as serving only after the start, when its program has opened a group.
+    awaits_program: bool,
 }
 
 impl NodeBuilder {
@@ -66,8 +66,8 @@ impl NodeBuilder {
         let join = Join { builder: self, address, listener };
         let joined = Box::pin(join.run(&*source.membership, start, given_up)).await;
         match joined {
-            Ok(Started { node, is_announced }) => {
-                if is_announced {
+            Ok(Started { node, awaits_program }) => {
+                if !awaits_program {
                     // Slots can move only between nodes that answer calls.
                     let answers_calls = node.listen_address.is_some();
                     node.wait_for_agreement(&*source.has_starting_peers, answers_calls).await;
@@ -89,7 +89,7 @@ impl NodeBuilder {
         }
     }
 
-    /// Creates the node, and announces it as serving unless that has to wait for the program.
+    /// Creates the node, and announces it as serving unless that has to wait for the program or a peer.
     async fn start_accepted(
         mut self,
         source: &MemberSource,
@@ -105,10 +105,10 @@ impl NodeBuilder {
         let listed = listed.filter(|listed| *listed != 0 && source.registration != Registration::Own);
         self.incarnation = given_incarnation.or(listed).or(self.incarnation);
 
-        let is_deferred = self.server.is_some() || must_defer(source, &members, &name);
-        let node = self.assemble(source, ServedBy::Address { listener, is_deferred }, rng)?;
-        if is_deferred {
-            return Ok(Started { node, is_announced: false });
+        let plan = AnnouncementPlan::new(&self, source, &members, listener.is_some());
+        let node = self.assemble(source, ServedBy::Address { listener, plan }, rng)?;
+        if plan.is_deferred() {
+            return Ok(Started { node, awaits_program: plan.awaits_program });
         }
         membership.announce(MemberState::Serving).await?;
         // Tell the peers now instead of in the next round of gossip.
@@ -116,7 +116,7 @@ impl NodeBuilder {
         while source.registration == Registration::Own && !node.view().is_serving() {
             sleep(POLL_INTERVAL).await;
         }
-        Ok(Started { node, is_announced: true })
+        Ok(Started { node, awaits_program: false })
     }
 
     /// Completes when a server cancels the start.

@@ -1,4 +1,4 @@
-//! A node takes keys only once it has its peers' invalidation marks (W4).
+//! A node takes keys only once it has its peers' invalidation marks, and a peer has reached it (W4).
 
 use futures_util::future::BoxFuture;
 use larder::{
@@ -9,6 +9,7 @@ use larder::{
     },
     internal::{ServerPorts, ServerSetup},
 };
+use larder_testkit::loopback::ReservedPort;
 use tokio::{sync::watch, time::Instant};
 
 use super::*;
@@ -93,4 +94,22 @@ async fn joiner_that_is_slow_to_get_the_marks_causes_no_loads() {
     let (ready, ()) = tokio::join!(b.ready(), gets);
     ready.unwrap();
     assert_eq!(origin.loads(), KEYS);
+}
+
+#[tokio::test]
+async fn node_with_a_wrong_address_says_so_and_its_stop_loses_nothing() {
+    let a = gossiping("a", None).start().await.unwrap();
+    let at_a = a.plain_group("plain").open().unwrap();
+    put_all(&at_a).await;
+    let wrong = ReservedPort::reserve();
+    let builder = Node::builder().name("b").listen(ANY_PORT).advertise(wrong.address()).min_members(1);
+    let b = builder.gossip(ANY_PORT, a.gossip_address()).join_timeout(Duration::from_secs(5)).start().await.unwrap();
+    let at_b = b.plain_group("plain").open().unwrap();
+
+    let error = b.ready().await.unwrap_err();
+    let names = |words: &str| error.message().contains(words);
+    assert!(names(&wrong.address().to_string()) && names(".advertise(...)"), "{error}");
+    get_all(&at_b).await;
+    in_time(b.shutdown()).await;
+    get_all(&at_a).await;
 }

@@ -20,9 +20,10 @@ use tonic::{Status, body::Body, server::NamedService};
 
 use super::{
     api::client_services::{ClientServices, too_many_connections, unimplemented},
+    callers::Callers,
     limits,
     link::exchange::UnfinishedWork,
-    serve::{Callers, EXCHANGE_PATH, ExchangeAcceptor, ListenerContext, serve_listener},
+    serve::{EXCHANGE_PATH, ExchangeAcceptor, ListenerContext, serve_listener},
     streams::StreamTracker,
 };
 use crate::{accept::Accept, security::Security};
@@ -51,7 +52,7 @@ struct EndpointState {
     context: Mutex<Option<ListenerContext>>,
     listeners: Mutex<Vec<TcpListener>>,
     is_closed: watch::Sender<bool>,
-    callers: watch::Sender<Callers>,
+    callers: Arc<Callers>,
     work: UnfinishedWork,
     /// The exchanges that run in the program's servers.
     mounted_streams: Arc<StreamTracker>,
@@ -66,7 +67,8 @@ impl PeerEndpoint {
     #[must_use]
     #[doc(hidden)]
     pub fn new(service: Arc<dyn PeerService>, identity: Arc<NodeIdentity>, security: Security) -> Self {
-        let ((is_closed, shutting_down), callers) = (watch::channel(false), watch::Sender::default());
+        let (is_closed, shutting_down) = watch::channel(false);
+        let callers = Arc::<Callers>::default();
         let work = UnfinishedWork::default();
         let context = ListenerContext {
             service,
@@ -137,14 +139,21 @@ impl PeerEndpoint {
     #[must_use]
     #[doc(hidden)]
     pub fn was_called(&self) -> bool {
-        *self.0.callers.borrow() != Callers::Nobody
+        self.0.callers.has_handshake()
     }
 
-    /// Returns whether another node has completed a handshake with the endpoint.
+    /// Returns whether a peer has found the member that it expected here, and sent a request.
     #[must_use]
     #[doc(hidden)]
     pub fn was_called_by_peer(&self) -> bool {
-        *self.0.callers.borrow() == Callers::Peer
+        self.0.callers.has_request()
+    }
+
+    /// Returns the names of the peers that have [called](Self::was_called_by_peer), and are still connected.
+    #[must_use]
+    #[doc(hidden)]
+    pub fn connected_peers(&self) -> Vec<Arc<str>> {
+        self.0.callers.connected_peers()
     }
 
     fn respond<B>(&self, request: Request<B>) -> BoxFuture<'static, Result<Response<Body>, !>>

@@ -14,6 +14,7 @@
 //! Request semantics, failover and backing off from failed peers belong to the core crate.
 
 pub mod api;
+mod callers;
 #[cfg(test)]
 mod doc_tables;
 pub(crate) mod endpoint;

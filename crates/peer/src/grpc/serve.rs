@@ -27,6 +27,7 @@ use tonic::{Status, Streaming, body::Body};
 
 use super::{
     api::client_services::{ClientServices, ConnectionPermit, too_many_connections, unimplemented},
+    callers::Callers,
     limits,
     link::{
         exchange::{Closing, Exchange, UnfinishedWork},
@@ -72,7 +73,7 @@ pub async fn serve(
     shutdown: impl Future<Output = ()>,
 ) {
     let (end, shutting_down) = watch::channel(false);
-    let (callers, security) = (watch::Sender::default(), Security::default());
+    let (callers, security) = (Arc::default(), Security::default());
     let work = UnfinishedWork::default();
     let context = ListenerContext { service, identity, clients: None, shutting_down, work, callers, security };
     serve_listener(listener, context, || end.send_modify(|has_ended| *has_ended = true), shutdown).await;
@@ -87,17 +88,8 @@ pub(super) struct ListenerContext {
     /// Becomes `true` when the node starts to shut down.
     pub(super) shutting_down: watch::Receiver<bool>,
     pub(super) work: UnfinishedWork,
-    pub(super) callers: watch::Sender<Callers>,
+    pub(super) callers: Arc<Callers>,
     pub(super) security: Security,
-}
-
-/// The nodes that have completed a handshake so far, ordered by how much that says about the node's address.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
-pub(super) enum Callers {
-    #[default]
-    Nobody,
-    OnlyThisNode,
-    Peer,
 }
 
 /// Accepts connections until `shutdown` completes, then calls `end` and waits for the connections to finish.
@@ -240,7 +232,7 @@ pub(super) struct ExchangeAcceptor {
     identity: Arc<NodeIdentity>,
     shutting_down: watch::Receiver<bool>,
     work: UnfinishedWork,
-    callers: watch::Sender<Callers>,
+    callers: Arc<Callers>,
 }
 
 impl ExchangeAcceptor {
@@ -287,15 +279,15 @@ impl ExchangeAcceptor {
         let first = first.ok_or_else(|| Status::invalid_argument("the exchange ended before a hello"))?.decode()?;
         let hello = convert::check_hello(&self.identity, &first);
         let hello = hello.map_err(|error| Status::failed_precondition(error.message()))?;
-        let is_self = *hello.name == **self.identity.name() && hello.incarnation == self.identity.incarnation();
-        let caller = if is_self { Callers::OnlyThisNode } else { Callers::Peer };
-        self.callers.send_modify(|callers| *callers = caller.max(*callers));
+        self.callers.note_handshake();
         let mut shutting_down = self.shutting_down.clone();
         let shutting_down: BoxFuture<'static, ()> = Box::pin(async move {
             // An error means that the listener was dropped, which also counts as shutdown.
             let _result = shutting_down.wait_for(|shutting_down| *shutting_down).await;
         });
         let closing = Closing::new(shutting_down, &self.work);
-        Ok(Exchange::new(self.service.clone(), self.identity.clone(), hello, frames, received, closing, stream))
+        let exchange =
+            Exchange::new(self.service.clone(), self.identity.clone(), hello, frames, received, closing, stream);
+        Ok(exchange.reporting_to(self.callers.clone()))
     }
 }

@@ -44,6 +44,7 @@ impl Daemon {
             api.set_proxy_source(move || counters.snapshot());
             Box::pin(proxy.serve(pages, api.clone(), ports.close.wait()))
         }));
+        api.follow_start_of(&node);
         let readiness = api.clone();
         node.peer_service().serve_clients(node.core().clone(), self.locks, move || readiness.is_ready());
         let port = (security.clone(), if self.addresses.peers.is_none() { Port::HttpWithNodes } else { Port::Http });

@@ -76,6 +76,10 @@ impl Api {
         self
     }
 
+    pub(crate) fn follow_start_of(&self, node: &larder::Node) {
+        self.handlers.follow_start_of(node);
+    }
+
     pub(crate) fn serve_open_groups(&self, max_ages: &HashMap<String, Duration>) {
         self.handlers.serve_open_groups(max_ages);
     }

@@ -16,6 +16,7 @@ mod scaling;
 mod scans;
 mod takeovers;
 mod views;
+mod wrong_addresses;
 
 use crate::*;
 

@@ -51,6 +51,7 @@ use super::{
     transit::FrameArrival,
 };
 use crate::grpc::{
+    callers::Callers,
     limits,
     link::traced_write::TracedWrite,
     proto::{Frame, Hello, Request, answer::Outcome, request::Op},
@@ -76,6 +77,8 @@ pub(crate) struct Exchange {
     identity: Arc<NodeIdentity>,
     /// The peer's name and incarnation.
     requester: (Arc<str>, u32),
+    /// Learns of the first request. `None` afterwards.
+    callers: Option<Arc<Callers>>,
     frames: Streaming<RawFrame>,
     acks: UploadAcks,
     waiting_frames: WaitingFrames,
@@ -129,6 +132,7 @@ impl Exchange {
             service,
             identity,
             requester: (requester.name.as_str().into(), requester.incarnation),
+            callers: None,
             frames,
             acks: UploadAcks::new(received),
             waiting_frames: WaitingFrames::default(),
@@ -146,6 +150,11 @@ impl Exchange {
         }
     }
 
+    pub(in crate::grpc) fn reporting_to(mut self, callers: Arc<Callers>) -> Self {
+        self.callers = Some(callers);
+        self
+    }
+
     /// Handles an incoming frame. If the sender's view is unknown, it and the later frames wait for a membership refresh
     /// (W1), but their control messages that don't depend on the view run immediately.
     fn receive_frame(&mut self, frame: RawFrame) -> Result<(), Status> {
@@ -156,6 +165,10 @@ impl Exchange {
         {
             self.handle_gets(incoming);
             return Ok(());
+        }
+        // Every peer soon sends a control message or a ping, so the gets above need not pay for this.
+        if let Some(callers) = self.callers.take() {
+            callers.note_request(&self.requester.0);
         }
         let mut frame = frame.decode()?;
         if frame.hello.is_some() || !frame.answers.is_empty() {

@@ -1,4 +1,7 @@
-//! Logs why peers can't reach this node. Otherwise the only symptom would be extra loads from the origin.
+//! Finds out whether peers can reach this node, and logs why they can't. [`FirstContact`] keeps its keys with them
+//! meanwhile.
+
+mod first_contact;
 
 use std::time::Duration;
 
@@ -6,6 +9,8 @@ use larder_core::{Member, MemberState, Node};
 use larder_peer::grpc::{GrpcTransport, PeerEndpoint};
 use tokio::time::{Instant, sleep};
 
+pub(crate) use self::first_contact::FirstContact;
+use self::first_contact::{PEER_CALL_WAIT, own_entry};
 use super::{discovery::Registration, server::SettingNames};
 
 /// How long a problem must last before it is logged. A program needs a moment to start its server, and peers call a
@@ -29,6 +34,7 @@ const REPEAT_INTERVAL: Duration = Duration::from_secs(60);
 pub(super) struct ReachabilityCheck {
     pub(super) core: Node,
     pub(super) endpoint: PeerEndpoint,
+    pub(super) first_contact: FirstContact,
     pub(super) transport: GrpcTransport,
     pub(super) registration: Registration,
     pub(super) setup: PeerSetup,
@@ -59,12 +65,15 @@ impl ReachabilityCheck {
         let started = Instant::now();
         // The problem that was logged last, and when.
         let (mut warn_at, mut logged) = (started + GRACE, None::<(String, Instant)>);
-        // No announcement waits for the check then, and a peer's call usually makes it unnecessary.
-        if matches!(self.setup, PeerSetup::Manual | PeerSetup::Server) {
-            sleep(GRACE).await;
+        // No announcement waits for the check until then, and a peer's call usually makes it unnecessary.
+        match self.setup {
+            PeerSetup::Manual => sleep(GRACE).await,
+            PeerSetup::Server if self.core.view().peers().next().is_some() => sleep(PEER_CALL_WAIT).await,
+            PeerSetup::Server | PeerSetup::Listener | PeerSetup::Mounted => {}
         }
         loop {
-            match self.check(started.elapsed()).await {
+            let found = self.check(started.elapsed()).await;
+            match self.first_contact.problem(&self.core).map_or(found, Reachability::Doubtful) {
                 Reachability::Proven if logged.is_some() => return tracing::info!("this node can now be reached"),
                 Reachability::Proven => return,
                 Reachability::Untested => warn_at = Instant::now() + GRACE,
@@ -85,10 +94,10 @@ impl ReachabilityCheck {
     }
 
     async fn check(&self, age: Duration) -> Reachability {
-        let Self { core, endpoint, transport, registration, setup, setting_names } = self;
-        let SettingNames { name, listen, advertise } = setting_names;
+        let Self { core, endpoint, first_contact, registration, setup, setting_names, .. } = self;
+        let SettingNames { name, advertise, .. } = setting_names;
         let view = core.view();
-        let me = view.members().position(core.name()).map(|index| &view.members()[index]);
+        let me = own_entry(&view, core);
         let has_peers = view.peers().next().is_some();
         if *setup == PeerSetup::Manual {
             let is_announced = me.is_some_and(|me| me.state != MemberState::Joining);
@@ -105,7 +114,7 @@ impl ReachabilityCheck {
                 return Reachability::Untested;
             }
         }
-        if *setup == PeerSetup::Server && !has_peers {
+        if *setup == PeerSetup::Server && !has_peers && !first_contact.is_waiting() {
             return Reachability::Untested;
         }
         if endpoint.was_called_by_peer() {
@@ -113,26 +122,16 @@ impl ReachabilityCheck {
         }
         let Some(me) = me else {
             return Reachability::Doubtful(format!(
-                "this node is not in the member list, so it owns no keys: check {name} against the list"
+                "this node is not in the member list, so it owns no keys: check {name} and {advertise} against the list"
             ));
         };
         let address = &me.address;
-        if !endpoint.was_called()
-            && let Err(error) = transport.check_member(core.identity(), me).await
-        {
-            let advice = match setup {
-                PeerSetup::Listener | PeerSetup::Server => {
-                    &format!("check that this address leads to the one in {listen}, and {advertise}")
-                }
-                PeerSetup::Mounted => {
-                    "mount node.peer_service() in the server at this address, which must accept HTTP/2, with TLS \
-                     only if the node has .tls(...), or correct .advertise(...)"
-                }
-                PeerSetup::Manual => {
-                    "call .listen(address), or mount node.peer_service() in the server at this address"
-                }
-            };
-            return Reachability::Doubtful(format!("peers can't call this node at {address} ({error}): {advice}"));
+        if !first_contact.has_reached_itself() {
+            let outcome = self.call_own_address(me).await;
+            first_contact.note_own_call(outcome.clone());
+            if let Err(problem) = outcome {
+                return Reachability::Doubtful(problem);
+            }
         }
         // Peers call a node that joins their list at once. A listed peer may be down, or slow to notice a restart.
         let expects_call = *registration != Registration::External
@@ -147,5 +146,22 @@ impl ReachabilityCheck {
         } else {
             Reachability::Untested
         }
+    }
+
+    /// Calls this node as its peers would. The error says what to do.
+    async fn call_own_address(&self, me: &Member) -> Result<(), String> {
+        let Err(error) = self.transport.check_member(self.core.identity(), me).await else { return Ok(()) };
+        let SettingNames { listen, advertise, .. } = self.setting_names;
+        let advice = match self.setup {
+            PeerSetup::Listener | PeerSetup::Server => {
+                &format!("check that this address leads to the one in {listen}, and {advertise}")
+            }
+            PeerSetup::Mounted => {
+                "mount node.peer_service() in the server at this address, which must accept HTTP/2, with TLS only if \
+                 the node has .tls(...), or correct .advertise(...)"
+            }
+            PeerSetup::Manual => "call .listen(address), or mount node.peer_service() in the server at this address",
+        };
+        Err(format!("peers can't call this node at {} ({error}): {advice}", me.address))
     }
 }
