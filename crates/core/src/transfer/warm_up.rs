@@ -46,15 +46,16 @@ impl WarmUp {
     ///
     /// Later handoffs don't count. They reach all nodes at once when a member drains, and the nodes serve meanwhile.
     pub(crate) fn is_receiving_first_entries(&self) -> bool {
+        // A program may open such a group after the node has got all its other entries.
+        if self.groups.all().iter().any(|group| group.parts().moves.expects_saved_values()) {
+            return true;
+        }
         if !self.cluster.uses_claims() || self.has_first_entries.load(Ordering::Relaxed) {
             return false;
         }
         let all: SlotSet = Slot::all().collect();
         // Only `follow_start` can tell when the copies are complete.
-        let is_incomplete = |group: &Group| {
-            let moves = &group.parts().moves;
-            group.copies().is_some() || !moves.receiving(&all).is_empty() || moves.expects_saved_values()
-        };
+        let is_incomplete = |group: &Group| group.copies().is_some() || !group.parts().moves.receiving(&all).is_empty();
         !self.gate.has_all_slots(&self.cluster.view()) || self.groups.all().iter().any(is_incomplete)
     }
 

@@ -282,33 +282,7 @@ async fn snapshot_of_version_3_is_read() {
     in_time(nodes[2].ready()).await.unwrap();
     assert_has_rich_value(&groups[2]).await;
     for number in 0..20 {
-        // The files have a pending invalidation of the key 0, and a mark for the tag of the key 1.
+        // The key 0 was deleted, and the files have a mark for the tag of the key 1.
         assert_eq!(text(&groups[2], &number.to_string()).await, (number > 1).then(|| number.to_string()));
-    }
-}
-
-#[tokio::test]
-async fn zz_generate() {
-    let fleet = Fleet::new(2);
-    let start = |index| fleet.start_without_group(index, &fleet.dirs[index]);
-    let mut nodes = join_all([0, 1, 2].map(start)).await;
-    let mut groups = Vec::from_iter(nodes.iter().map(|node| node.plain_group("plain").copies(2).open().unwrap()));
-    for node in &nodes { node.ready().await.unwrap(); }
-    groups[0].put("rich", rich_value()).await.unwrap();
-    for number in 0..20 {
-        let key = number.to_string();
-        groups[0].put(&key, Value::from(key.clone()).with_tag_list(TagList::from_names([&key]).unwrap())).await.unwrap();
-    }
-    groups[0].core().invalidate_tags(&["1"], SHORT_WAIT).await.unwrap();
-    tokio::time::sleep(Duration::from_secs(3)).await;
-    let owner = nodes[0].core().place("plain", b"0").owner.unwrap();
-    println!("owner of 0: {owner}");
-    drop((nodes.pop(), groups.pop()));
-    tokio::time::sleep(Duration::from_millis(300)).await;
-    println!("{:?}", groups[0].core().invalidate("0", SHORT_WAIT).await);
-    println!("{:?}", groups[0].core().invalidate_tags(&["0"], SHORT_WAIT).await);
-    join_all(nodes.iter().map(Node::shutdown)).await;
-    for (index, name) in ["a", "b"].into_iter().enumerate() {
-        fs::copy(fleet.dirs[index].path().join("snapshot"), format!("/tmp/w/snapshot_v3_{name}.bin")).unwrap();
     }
 }
