@@ -18,8 +18,8 @@ use crate::{
     config::{DiscoveryKind, LOCAL_DATA_DIR, Settings, WriteMode, data_dir_line},
 };
 
-/// Fails if a journal has unflushed writes that this run would not flush. `in_use` is the journal that the node has just
-/// opened, if its configuration needs one.
+/// Fails if a journal has unflushed writes that this run would not flush. `in_use` is the journal that the node has
+/// just opened, if its configuration needs one.
 pub(super) async fn check(config: &Settings, in_use: Option<&Journal>) -> Result<(), Failure> {
     if config.cluster.discovery != DiscoveryKind::None {
         return Ok(());

@@ -158,7 +158,8 @@ fn unusable_default_dir(config: &Settings) -> Option<String> {
     }
     let error = DefaultDirs::of(config).and_then(|dirs| try_writing(dirs.folder())).err()?;
     Some(format!(
-        "this user can't create the default data directory, so a restart would lose the values: {error}: set node.data_dir"
+        "this user can't create the default data directory, so a restart would lose the values: {error}: set \
+         node.data_dir"
     ))
 }
 

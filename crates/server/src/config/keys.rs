@@ -96,9 +96,10 @@ section! {
         /// uses golang/groupcache's protocol for reads and the client API for writes, and is required by `ring =
         /// "groupcache"`.
         transport: PeerProtocol = Choice(&[Keyword("grpc", PeerProtocol::Grpc), Keyword("http", PeerProtocol::Http)]), Default("grpc");
-        /// The [directory](../operating/data-directory.md) for durable state, such as unflushed writes and the values that a
-        /// clean stop saves. Each node needs its own, on its own disk. Write-behind requires an absolute path. Without
-        /// this key, versions and fencing tokens go backwards if the wall clock is set back while the node is down.
+        /// The [directory](../operating/data-directory.md) for durable state, such as unflushed writes and the values
+        /// that a clean stop saves. Each node needs its own, on its own disk. Write-behind requires an absolute path.
+        /// Without this key, versions and fencing tokens go backwards if the wall clock is set back while the node is
+        /// down.
         data_dir: Option<PathBuf> = FilePath { expected: "the path of a directory" }, Optional("for a single node, a directory of its own under `~/.local/state/larder`; for a member of a cluster, none");
         /// This node's share of the keys, relative to the other nodes' weights. Static members all have weight 1.
         weight: u32 = IntegerRange { min: 1_u32, max: 1000 }, Default("1");
@@ -344,8 +345,8 @@ section! {
         load_lock: LoadLock = Choice(&[Keyword("off", LoadLock::Off), Keyword("on", LoadLock::On), Keyword("strict", LoadLock::Strict)]), Default("off");
         /// The source that missing values are loaded from.
         origin: OriginConfig = OriginTable, Default("{ kind = \"none\" }");
-        /// Whether the node [keeps the group's entries](../operating/deploys.md#warm-restarts) in its data directory through a
-        /// clean stop. A single node can keep any group, and a member of a cluster those without an origin.
+        /// Whether the node [keeps the group's entries](../operating/deploys.md#warm-restarts) in its data directory
+        /// through a clean stop. A single node can keep any group, and a member of a cluster those without an origin.
         /// Filled values are kept only if a single node states `true`.
         warm_restart: Option<bool> = Boolean, Optional("`true` for a group without an origin, except for the proxy's pages"), live;
         /// How many nodes keep each value. With 2, a write is acknowledged once a second node has it in memory, so that

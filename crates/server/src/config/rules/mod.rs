@@ -168,7 +168,8 @@ impl RuleChecker<'_> {
         }
     }
 
-    /// A node that looked for its journal elsewhere would forget acknowledged writes, and later flush them over newer ones.
+    /// A node that looked for its journal elsewhere would forget acknowledged writes, and later flush them over newer
+    /// ones.
     fn check_journal_dir(&mut self) {
         let Settings { node, groups, .. } = self.config;
         let Some((name, _)) = groups.iter().find(|(_, group)| group.write == WriteMode::Behind) else { return };

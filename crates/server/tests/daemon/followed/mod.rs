@@ -126,11 +126,12 @@ async fn writes_through_a_followed_group_are_read_back_in_either_state() {
         let statements =
             "upsert = 'UPDATE t SET v = $2 WHERE id = $1'\nselect_many = 'SELECT * FROM t WHERE id = ANY($1)'";
         let group = format!("{}{statements}", group(&server.url(), &settings, SELECT));
-        if is_published {
-            set_up(&admin, &group).await;
-        }
         let data = tempfile::tempdir().unwrap();
-        let node = Daemon::start(&config_with_data(data.path(), &group)).await;
+        let config = config_with_data(data.path(), &group);
+        if is_published {
+            set_up(&admin, &config).await;
+        }
+        let node = Daemon::start(&config).await;
         poll_until(PATIENCE, "sync", async || !is_published || sync(&node).await == 204).await;
         assert_eq!(node.send(put_key("1", "7")).await.status, 204);
         assert_eq!(node.send(get_key("1")).await.text(), "7", "{mode}");
