@@ -105,7 +105,7 @@ pub(super) struct DeferredAnnouncement {
 impl DeferredAnnouncement {
     /// Announces the node as serving once it can hold keys, and is in contact with its cluster.
     pub(super) async fn run(self) {
-        let contact = self.first_contact.wait(&self.core, &self.endpoint, self.source.registration);
+        let contact = self.first_contact.wait(&self.core, &self.endpoint, &self.source);
         tokio::join!(biased; contact, self.wait_until_prepared());
         announce_serving(&*self.source.membership).await;
     }

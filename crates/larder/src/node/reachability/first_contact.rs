@@ -15,7 +15,10 @@ use larder_peer::grpc::PeerEndpoint;
 use tokio::time::{Instant, sleep};
 
 use super::{CHECK_INTERVAL, GRACE};
-use crate::node::{discovery::Registration, server::SettingNames};
+use crate::node::{
+    discovery::{MemberSource, Registration},
+    server::SettingNames,
+};
 
 /// How long a node without a serving peer waits for a call before its own call counts instead. Nodes that start together
 /// call each other sooner, and the members that it lists may all be dead.
@@ -71,9 +74,10 @@ impl FirstContact {
     }
 
     /// Waits until the node may take keys. There is no time limit, because the keys stay with owners that work.
-    pub(in crate::node) async fn wait(&self, core: &Node, endpoint: &PeerEndpoint, registration: Registration) {
+    pub(in crate::node) async fn wait(&self, core: &Node, endpoint: &PeerEndpoint, source: &MemberSource) {
         let started = Instant::now();
-        let is_first = core.view().peers().next().is_none();
+        // The view may not have the latest list yet.
+        let is_first = source.membership.members().borrow().iter().all(|member| member.name == *core.name());
         // A node that can serve alone must do so even behind a NAT, where it may not reach itself. The next node finds
         // out whether it can be reached.
         if is_first && core.min_members() == 1 {
@@ -81,7 +85,7 @@ impl FirstContact {
         }
         let own_call_counts_at = if is_first { started } else { started + PEER_CALL_WAIT };
         while self.is_waiting() {
-            let missing = self.find_missing(core, endpoint, registration, own_call_counts_at).await;
+            let missing = self.find_missing(core, endpoint, source.registration, own_call_counts_at).await;
             self.state().missing = missing;
             if self.is_waiting() {
                 sleep(if started.elapsed() < GRACE { FIRST_POLL_INTERVAL } else { CHECK_INTERVAL }).await;
