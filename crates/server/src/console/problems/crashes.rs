@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, mem, sync::Arc, time::Duration};
 
-use larder_core::{Excerpt, Member, Node, View, internal::DepartureCause};
+use larder_core::{Excerpt, Member, MemberState, Node, View, internal::DepartureCause};
 use tokio::time::Instant;
 
 use super::{FindingKind, FindingTopic};
@@ -152,7 +152,7 @@ fn owned_keys(node: &Node, old: &View, member: &Member, group: &str) -> bool {
     if node.group(group).is_ok_and(|group| group.cache().is_unsharded()) {
         return old.owner(node.place(group, &[]).slot, &[]).is_some_and(|owner| owner.name == member.name);
     }
-    member.weight > 0
+    member.weight > 0 && member.state != MemberState::Joining
 }
 
 #[cfg(test)]

@@ -35,12 +35,19 @@ fn listening_beside(address: SocketAddr) -> String {
     format!("listen = '127.0.0.1:0'\npeer = '{peer}'\nadvertise = '{}'\n", address.ip())
 }
 
+fn keys() -> impl Iterator<Item = String> {
+    (0..KEYS).map(|number| format!("k{number}"))
+}
+
+async fn fill(node: &Daemon) {
+    for key in keys() {
+        assert_eq!(node.send(put_key(key, "value")).await.status, 204);
+    }
+}
+
 /// Fills `first`, and then starts and stops a node that can't be called at `address`.
 async fn assert_takes_no_keys(first: &Daemon, config: &str, address: SocketAddr) {
-    let keys = || (0..KEYS).map(|number| format!("k{number}"));
-    for key in keys() {
-        assert_eq!(first.send(put_key(key, "value")).await.status, 204);
-    }
+    fill(first).await;
     let wrong = Daemon::start_unready(config).await;
     let cause = format!("takes no keys yet: peers can't call this node at {address}");
     let explains = |text: &str| text.contains(&cause) && text.contains("node.advertise");
@@ -78,4 +85,27 @@ async fn node_that_dns_lists_at_a_wrong_address_says_so_and_its_stop_loses_nothi
     let first = Daemon::start(&config(format!("listen = '127.0.0.1:0'\npeer = '{peer}'\n"), peer)).await;
     let address = free_address();
     assert_takes_no_keys(&first, &config(listening_beside(address), address), address).await;
+}
+
+#[tokio::test]
+async fn quorum_that_excludes_a_waiting_node_reports_no_lost_values() {
+    let groups = format!("min_members = 2\n{GROUP}");
+    let listeners = "listen = '127.0.0.1:0'\npeer = '127.0.0.1:0'";
+    let first = Daemon::start_unready(&gossip_config("a", listeners, "127.0.0.1:0", &[], &groups)).await;
+    let _second = join_with("b", &[&first], &groups).await;
+    first.wait_until_ready().await;
+    fill(&first).await;
+    let address = free_address();
+    let gossip = SocketAddr::new(address.ip(), 0).to_string();
+    let seeds = [first.gossip_address.unwrap()];
+    let _wrong = Daemon::start_unready(&gossip_config("c", &listening_beside(address), &gossip, &seeds, &groups)).await;
+
+    let status = async || {
+        let output = run_larder(&["status", "--node", &first.client_address.to_string()]).await;
+        String::from_utf8_lossy(&output.stdout).into_owned()
+    };
+    let names_removal = |text: String| text.contains("was removed") || text.contains("has crashed");
+    poll_until(CONVERGENCE_TIMEOUT, "the notice", async || names_removal(status().await)).await;
+    let problems = status().await;
+    assert!(!problems.contains("lost, without copies"), "{problems}");
 }
