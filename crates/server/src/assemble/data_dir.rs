@@ -26,6 +26,7 @@ const LOCK_RETRY_INTERVAL: Duration = Duration::from_millis(20);
 /// The library's names for the snapshot, and for the marker without which a running node saves none.
 const SNAPSHOT_NAME: &str = "snapshot";
 const MARKER_NAME: &str = "consents";
+const FILE_NAMES: [&str; 2] = [SNAPSHOT_NAME, MARKER_NAME];
 
 const NO_IDENTITY: &str = "it has neither a node.name nor a fixed port";
 
@@ -106,11 +107,19 @@ impl DataDir {
         Ok(())
     }
 
-    /// Keeps every later run from loading what the node has saved in a directory that this run does not use.
+    /// Keeps every later run from loading what the node has saved in a directory that this run does not use. A new
+    /// `node.data_dir` gets those values first.
     pub(super) fn void_unused_snapshots(&self) -> Result<(), Failure> {
         for dir in &self.unused {
-            if dir.join(SNAPSHOT_NAME).exists() {
-                tracing::warn!(dir = %dir.display(), "dropping the saved values of a directory that is not in use");
+            match self.path.as_deref().filter(|path| !FILE_NAMES.iter().any(|name| path.join(name).exists())) {
+                _ if !dir.join(SNAPSHOT_NAME).exists() => {}
+                Some(path) => copy_snapshot(dir, path).map_err(|error| {
+                    let (from, to) = (dir.display(), path.display());
+                    Failure::failed(format!("can't move the saved values from {from} to {to}: {error}"))
+                })?,
+                None => {
+                    tracing::warn!(dir = %dir.display(), "dropping the saved values of a directory that is not in use")
+                }
             }
             void_snapshot(dir).map_err(|error| {
                 Failure::failed(format!(
@@ -135,6 +144,16 @@ async fn wait_for_lock(dir: &Path) -> io::Result<File> {
             Err(TryLockError::WouldBlock) => return Err(io::Error::other("another node is using it")),
         }
     }
+}
+
+/// Leaves no partial copy, which would make the next attempt take `to` for a directory with values of its own.
+fn copy_snapshot(from: &Path, to: &Path) -> io::Result<()> {
+    private_files::create_directory(to)?;
+    let mut names = FILE_NAMES.into_iter().filter(|name| from.join(name).exists());
+    let copied = names.try_for_each(|name| fs::copy(from.join(name), to.join(name)).map(drop));
+    copied.or_else(|error| void_snapshot(to).and(Err(error)))?;
+    tracing::info!(from = %from.display(), "moving the saved values to the data directory");
+    Ok(())
 }
 
 /// The marker goes first, because a process that still has the directory may be about to save.

@@ -103,6 +103,15 @@ async fn directory_is_private_and_may_become_the_data_dir() {
 }
 
 #[tokio::test]
+async fn values_move_to_a_new_data_dir() {
+    let home = Home::new();
+    put_and_stop(home.start("a.toml", &["node.name=x"]).await, "v").await;
+    let data_dir = format!("node.data_dir={}", home.dir.path().join("data").display());
+    let node = home.start("a.toml", &["node.name=x", &data_dir]).await;
+    assert_eq!(node.send(get_key("k")).await.text(), "v");
+}
+
+#[tokio::test]
 async fn value_that_was_deleted_in_another_kind_of_run_does_not_return() {
     let home = Home::new();
     let port = home.fixed_port();
