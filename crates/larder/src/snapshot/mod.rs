@@ -252,7 +252,7 @@ impl Snapshots {
             match FrozenGroup::new(group, self.saves_loaded_values(group)) {
                 Some(frozen) => groups.push(frozen),
                 None => {
-                    tracing::warn!(group = %group.name(), "the entries are not saved, because their change feed would have a gap")
+                    tracing::warn!(group = %group.name(), "the entries are not saved, because their change feed would have a gap");
                 }
             }
         }
