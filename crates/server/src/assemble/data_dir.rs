@@ -118,7 +118,7 @@ impl DataDir {
                     Failure::failed(format!("can't move the saved values from {from} to {to}: {error}"))
                 })?,
                 None => {
-                    tracing::warn!(dir = %dir.display(), "dropping the saved values of a directory that is not in use")
+                    tracing::warn!(dir = %dir.display(), "dropping the saved values of a directory that is not in use");
                 }
             }
             void_snapshot(dir).map_err(|error| {
