@@ -274,7 +274,8 @@ impl GroupCopies {
         let held = self.0.backup.stores.copies.stats();
         let awaited = self.0.cache.slots_in_use(&self.0.contents.awaited());
         let progress = self.0.outbox.progress();
-        let lacking = self.lacking_copy(&progress);
+        // A slot that waits for saved values has none to copy.
+        let lacking = self.lacking_copy(&progress).difference(&self.0.contents.withheld());
         CopyStats {
             slots_without_copy: lacking.len(),
             slots_without_backup: lacking.intersection(&progress.uncopyable).len(),
@@ -290,7 +291,7 @@ impl GroupCopies {
     /// Returns whether some slots are arriving, lack a copy that they are going to get, or are about to change their backup.
     pub(crate) fn is_copying(&self) -> bool {
         let stats = self.stats();
-        let is_arriving = !self.0.contents.arriving_slots().is_empty();
+        let is_arriving = !self.0.contents.arriving_slots().difference(&self.0.contents.refused()).is_empty();
         is_arriving || stats.slots_without_copy > stats.slots_without_backup || self.0.outbox.progress().is_moving
     }
 

@@ -39,7 +39,12 @@ impl GroupCopies {
             let (latest, mut saved) = (ledger.latest(slots), Vec::new());
             for copy in ledger.held.iter().filter(|copy| copy.stage.can_be_continued() && !copy.is_partial) {
                 let Some(slots) = latest.get(&copy.label) else { continue };
-                let view = SavedView { at: HybridTime::before(now_ms, now.since(copy.relied_on_at)), ..view.clone() };
+                let mut at = HybridTime::before(now_ms, now.since(copy.relied_on_at));
+                if copy.owner.0 != *cluster.name() {
+                    // Its owner had the slots when it issued the label, however recently they have moved.
+                    at = at.max(copy.label.id.reading());
+                }
+                let view = SavedView { at, ..view.clone() };
                 saved.push(SavedSlots {
                     slots: slots.intersection(&copy.slots),
                     view,

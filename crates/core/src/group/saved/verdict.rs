@@ -37,7 +37,7 @@ impl MemberReports {
         for (keeper, saved) in candidates {
             let Some(absent_witnesses) = self.absent_witnesses(&saved.view) else { continue };
             let mut current = saved.slots.intersection(&left).difference(&self.outdated(keeper, saved));
-            let takers = self.silent_takers(&saved.view);
+            let takers = self.silent_takers(saved);
             let (awaited, lost): (Vec<_>, Vec<_>) = takers.partition(|taker| self.may_return(taker));
             current.remove_all(&SlotSet::union_of(lost.iter().map(|taker| &taker.slots)));
             left.remove_all(&current);
@@ -103,10 +103,11 @@ impl MemberReports {
         SlotSet::union_of(saved.map(|saved| rival_slots(&own.record, saved).intersection(&saved.slots)))
     }
 
-    /// Returns the runs that may have taken slots since the time of `view`, and that no record speaks for.
-    fn silent_takers(&self, view: &SavedView) -> impl Iterator<Item = &Taker> {
+    /// Returns the runs that may have taken slots since `saved` was current, and that no record speaks for.
+    fn silent_takers(&self, SavedSlots { view, label, .. }: &SavedSlots) -> impl Iterator<Item = &Taker> {
         // One node may have consented to a takeover before the others found that the confirmation had lapsed (Q2).
-        let margin = if view.min_members > 1 { QUORUM_TTL } else { Duration::ZERO };
+        // A copy needs no such margin, because any later owner has had its own label recorded (K2).
+        let margin = if view.min_members > 1 && label.is_none() { QUORUM_TTL } else { Duration::ZERO };
         let since = if margin.is_zero() { view.at } else { HybridTime::before(view.at.wall_ms(), margin) };
         let takers = self.reports().flat_map(|report| &report.takers).filter(|_| is_enabled(Rule::N4Takers));
         takers.filter(move |taker| taker.at > since && !self.reports().any(|report| report.record.speaks_for(taker)))

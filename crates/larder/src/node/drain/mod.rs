@@ -389,18 +389,23 @@ impl Drain<'_> {
         let slots = stopping.slots_left();
         let values = stopping.irreplaceable_values_left(&self.saved_groups);
         let is_cut_off = !self.membership.is_fixed() && self.node.check_quorum().is_err();
-        if slots > 0 && (self.has_successor() || is_cut_off && self.saved_groups.is_empty()) {
-            tracing::error!(
-                slots,
-                "this node stops with slots that no other node has taken over: their entries are dropped, and \
-                 their locks will be delayed"
-            );
+        if slots > 0 && (self.has_successor() || is_cut_off) {
+            if self.saved_groups.is_empty() || self.has_successor() && !is_cut_off {
+                tracing::error!(
+                    slots,
+                    "this node stops with slots that no other node has taken over: their entries are dropped, and \
+                     their locks will be delayed"
+                );
+            } else {
+                tracing::info!(slots, "no quorum is left to take this node's slots over, so it saves their values");
+            }
         }
         // The values of a standalone node are not expected to outlive it.
         if values > 0 && !(self.membership.is_fixed() && self.node.view().members().len() == 1) {
             tracing::error!(
                 values,
-                "this node stops with values that have no origin: those that no other node has received are lost"
+                "this node stops with values that have no origin: those that no other node has received are lost, \
+                 which a data directory would prevent"
             );
         }
     }

@@ -210,7 +210,7 @@ impl FindingKind {
                 "Check the member's machine and the network: it may be paused, cut off or down. This notice ends after 10 minutes."
             }
             Self::AwaitedSlots => {
-                "Start the members that have stopped. If absent nodes are still running, repair the network and don't restart them: they may have the only values. The slots start empty after 30 seconds, and after two minutes if their values were saved, unless a static list has those members."
+                "Start the members that have stopped. If absent nodes are still running, repair the network and don't restart them: they may have the only values. Saved values wait for two minutes, or for as long as a static list has the member. Other slots start empty after 30 seconds."
             }
             Self::LostValues => {
                 "Look in the logs for two nodes that failed together, a network split without `min_members`, or saved values that were dropped. Clients must write the values again. This notice ends after 10 minutes."

@@ -63,6 +63,11 @@ impl StoreContents {
         self.arriving_where(|arrival| matches!(arrival.stage, ArrivalStage::Searching))
     }
 
+    /// Returns the withheld slots that wait for absent members.
+    pub(in crate::group) fn refused(&self) -> SlotSet {
+        self.table.lock().withheld.refused.clone()
+    }
+
     /// Makes the requests of exactly these slots fail at once.
     pub(in crate::group) fn refuse_withheld(&self, slots: &SlotSet) {
         let withheld = &mut self.table.lock().withheld;
