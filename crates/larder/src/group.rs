@@ -415,6 +415,9 @@ impl<'a> GroupBuilder<'a> {
     /// A single node can keep any group, and [`open`](Self::open) then blocks while it reads the saved entries. A member
     /// of a cluster keeps only groups without a loader, and has to open them within ten seconds of its start.
     ///
+    /// A single node that does not open a group keeps its saved values for a later start. To drop them, open the group
+    /// once with `warm_restart(false)`.
+    ///
     /// After a shutdown that saves a group, all groups of the node fail with [`ErrorKind::Draining`], because the saved
     /// entries would miss their writes.
     ///

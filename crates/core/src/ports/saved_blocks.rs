@@ -24,11 +24,19 @@ pub trait SavedBlocks: Send + Sync + 'static {
     /// Returns the number of blocks.
     fn count(&self) -> usize;
 
+    /// Returns whether the snapshot was written to its end, and no block has turned out to be damaged.
+    fn is_whole(&self) -> bool;
+
     /// Passes the entries of a block to `visit`, which are the same in every call. It blocks.
     fn read(&self, index: usize, visit: &mut dyn FnMut(&SavedEntry<'_>));
 }
 
 impl dyn SavedBlocks {
+    /// Returns whether the group is known to have had no values.
+    pub(crate) fn is_empty(&self) -> bool {
+        self.count() == 0 && self.is_whole()
+    }
+
     /// Passes all entries to `visit`, until that fails. It blocks.
     ///
     /// # Errors

@@ -13,7 +13,7 @@ mod writer;
 use std::{
     collections::BTreeMap,
     io, mem,
-    path::PathBuf,
+    path::{Path, PathBuf},
     sync::{
         Arc,
         atomic::{AtomicBool, Ordering::Relaxed},
@@ -100,6 +100,13 @@ impl Snapshots {
         Ok(Self { files: Some(files), role, saved, clock_floor, ..Self::default() })
     }
 
+    /// Returns whether a single node has saved values without an origin in `dir`. It blocks.
+    #[must_use]
+    pub fn has_single_node_values(dir: &Path, now_ms: u64) -> bool {
+        let files = SnapshotFiles::new(dir.to_owned(), SnapshotRole::SingleNode);
+        has_marker(dir) && files.open(HybridTime::default(), now_ms).values().any(|reader| reader.has_values(now_ms))
+    }
+
     /// Removes the snapshot of a node that is about to serve. Until now its start could fail or be cancelled, which must
     /// not cost it the values. A server calls [`restore_all`](Self::restore_all) once it has opened its groups.
     ///
@@ -113,8 +120,9 @@ impl Snapshots {
         if self.role == SnapshotRole::Member {
             let saved = &mut *self.saved.lock();
             node.identity().start_above(self.clock_floor);
+            let unwritten = saved.values().next().map(|reader| Arc::new(reader.without_blocks()));
             let record = take_member_record(saved, node);
-            node.resume(record, |group| saved.get(group).map(|reader| reader.clone() as _));
+            node.resume(record, |group| saved.get(group).or(unwritten.as_ref()).map(|reader| reader.clone() as _));
         }
         Ok(())
     }

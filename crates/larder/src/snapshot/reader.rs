@@ -38,6 +38,7 @@ pub(super) struct SnapshotReader {
     has_clock_gone_back: bool,
     /// The offset and the length of each block.
     blocks: Vec<(u64, usize)>,
+    is_whole: AtomicBool,
 }
 
 impl SnapshotReader {
@@ -58,15 +59,22 @@ impl SnapshotReader {
             let Some((len, group)) = peek_block(&head).filter(|(len, _)| offset + *len as u64 <= end) else {
                 if head != END_MARK {
                     tracing::warn!(path = %path.display(), "the snapshot is incomplete: the rest of its entries are lost");
+                    groups.values().for_each(|reader: &Self| reader.is_whole.store(false, Relaxed));
                 }
                 return Ok(groups);
             };
             let has_clock_gone_back = now_ms < header.saved_at_ms;
-            let new = || Self { file: file.clone(), header, has_clock_gone_back, blocks: Vec::new() };
+            let is_whole = AtomicBool::new(true);
+            let new = || Self { file: file.clone(), header, has_clock_gone_back, blocks: Vec::new(), is_whole };
             let blocks = &mut groups.entry(group.to_owned()).or_insert_with(new).blocks;
             blocks.extend((len != empty_block_len(group)).then_some((offset, len)));
             offset += len as u64;
         }
+    }
+
+    /// Returns the reader for a group that has no blocks in this file.
+    pub(super) fn without_blocks(&self) -> Self {
+        Self { file: self.file.clone(), blocks: Vec::new(), is_whole: self.is_whole().into(), ..*self }
     }
 
     fn read_block(&self, offset: u64, len: usize) -> Option<Bytes> {
@@ -138,9 +146,14 @@ impl SavedBlocks for SnapshotReader {
         self.blocks.len()
     }
 
+    fn is_whole(&self) -> bool {
+        self.is_whole.load(Relaxed)
+    }
+
     fn read(&self, index: usize, visit: &mut dyn FnMut(&SavedEntry<'_>)) {
         let block = self.blocks.get(index).and_then(|&(offset, len)| self.read_block(offset, len));
         let Some((origin, entries)) = block.as_ref().and_then(|block| self.header.open_block(block)) else {
+            self.is_whole.store(false, Relaxed);
             return tracing::warn!("a part of the snapshot is damaged: its entries are lost");
         };
         if origin.is_empty() {

@@ -75,7 +75,7 @@ fn write_contents(
         let (mut writer, saved): (_, &dyn SavedBlocks) = (blocks(name, Vec::new()), &**reader);
         saved.try_for_each(|entry| if is_expired(entry, header.saved_at_ms) { Ok(()) } else { writer.add(entry) })?;
         writer.write_block()?;
-        tracing::info!(group = name, entries = writer.total, "kept the saved entries of a group that was not open");
+        tracing::warn!(group = name, entries = writer.total, "kept the saved entries of a group that was not open");
     }
     for frozen in groups.iter().filter(|frozen| frozen.group().copies().is_some()) {
         let mut writer = blocks_of(frozen.group());

@@ -10,13 +10,15 @@ use std::{
     time::Duration,
 };
 
+use larder::{internal::Snapshots, setup::SystemClock};
+use larder_core::Clock;
 use larder_net::private_files;
 use tokio::time::{Instant, sleep};
 
 use super::default_dir::{DefaultDirs, open_lock_file};
 use crate::{
     commands::Failure,
-    config::{DiscoveryKind, LOCAL_DATA_DIR, Settings},
+    config::{DiscoveryKind, LOCAL_DATA_DIR, PeerProtocol, Settings},
 };
 
 /// How long a start waits for the default directory. The last run closes its ports a moment before its files.
@@ -95,7 +97,7 @@ impl DataDir {
     }
 
     async fn create_default(&mut self, dirs: &DefaultDirs, dir: PathBuf) -> io::Result<()> {
-        // A stopped node of the same file may be this one under another name.
+        // A stopped node may be this one with another file or name.
         let stopped = dirs.create().and_then(|()| dirs.of_stopped_nodes());
         self.earlier.extend(stopped.map_err(|error| error_in(dirs.folder(), &error))?);
         self.lock(dir).await
@@ -107,11 +109,46 @@ impl DataDir {
         Ok(())
     }
 
-    /// Keeps every later run from loading what the node has saved in a directory that this run does not use. A new
+    /// Fails if a single node starts as the member of a cluster that would drop its values, unless the command allows that.
+    pub(super) fn check_values_can_follow(&self, config: &Settings) -> Result<(), Failure> {
+        let Settings { node, cluster, .. } = config;
+        let needs_others = cluster.min_members > 1 || cluster.members.len() > 1;
+        let remedy = match cluster.discovery {
+            DiscoveryKind::None => return Ok(()),
+            _ if node.transport == PeerProtocol::Http => "node.transport must be \"grpc\"",
+            _ if node.data_dir.is_none() && needs_others => "every member needs a node.data_dir",
+            _ => return Ok(()),
+        };
+        for dir in self.path.iter().chain(&self.unused) {
+            if !dir.join(SNAPSHOT_NAME).exists() || !Snapshots::has_single_node_values(dir, SystemClock.wall_ms()) {
+                continue;
+            }
+            if !config.drops_unused_values {
+                return Err(Failure::failed(format!(
+                    "this node has saved values in {} as a single node. To take them into the cluster, {remedy}. To \
+                     start without them, pass --drop-unused-values",
+                    dir.display()
+                )));
+            }
+            void_or_fail(dir)?;
+        }
+        Ok(())
+    }
+
+    /// Keeps every later run from loading what the node has saved in a directory that this run does not use.
     /// `node.data_dir` gets those values first.
-    pub(super) fn void_unused_snapshots(&self) -> Result<(), Failure> {
+    pub(super) fn void_unused_snapshots(&self, config: &Settings) -> Result<(), Failure> {
         for dir in &self.unused {
-            match self.path.as_deref().filter(|path| !FILE_NAMES.iter().any(|name| path.join(name).exists())) {
+            // Each run with `node.data_dir` clears the default directory, so any files there are from a later run.
+            if let Some(path) = &self.path
+                && config.cluster.discovery == DiscoveryKind::None
+                && has_run_files(dir)
+                && has_run_files(path)
+            {
+                tracing::warn!(dir = %path.display(), "dropping the saved values, because the node has run without them");
+                void_or_fail(path)?;
+            }
+            match self.path.as_deref().filter(|path| !has_run_files(path)) {
                 _ if !dir.join(SNAPSHOT_NAME).exists() => {}
                 Some(path) => copy_snapshot(dir, path).map_err(|error| {
                     let (from, to) = (dir.display(), path.display());
@@ -121,16 +158,24 @@ impl DataDir {
                     tracing::warn!(dir = %dir.display(), "dropping the saved values of a directory that is not in use");
                 }
             }
-            void_snapshot(dir).map_err(|error| {
-                Failure::failed(format!(
-                    "can't remove the snapshot in {}, which must not outlast this start: make that directory \
-                     writable, or remove it: {error}",
-                    dir.display()
-                ))
-            })?;
+            void_or_fail(dir)?;
         }
         Ok(())
     }
+}
+
+fn has_run_files(dir: &Path) -> bool {
+    FILE_NAMES.iter().any(|name| dir.join(name).exists())
+}
+
+fn void_or_fail(dir: &Path) -> Result<(), Failure> {
+    void_snapshot(dir).map_err(|error| {
+        Failure::failed(format!(
+            "can't remove the snapshot in {}, which must not outlast this start: make that directory writable, or \
+             remove it: {error}",
+            dir.display()
+        ))
+    })
 }
 
 async fn wait_for_lock(dir: &Path) -> io::Result<File> {

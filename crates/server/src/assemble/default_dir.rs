@@ -3,6 +3,7 @@
 //! This module only names and creates the directories. `data_dir.rs` decides which one a run uses.
 
 use std::{
+    env,
     fs::{self, File, Permissions, TryLockError},
     io,
     os::unix::{
@@ -44,7 +45,7 @@ impl DefaultDirs {
         // The file itself is not resolved. In a ConfigMap, it is a link whose target changes with each update.
         let parent = private_files::parent_directory(file).canonicalize()?;
         let resolved = parent.join(file.file_name().unwrap_or_default());
-        let given = path::absolute(file)?;
+        let given = path::absolute(as_typed(file, env::var_os("PWD").map(PathBuf::from)))?;
         Ok(Self { given: root.join(folder_name(&given)), resolved: root.join(folder_name(&resolved)) })
     }
 
@@ -86,16 +87,31 @@ impl DefaultDirs {
         Some(self.folder().join(format!("port-{port}")))
     }
 
-    /// Returns the directories that no running node has locked.
+    /// Returns the directories, of any configuration file, that no running node has locked.
     pub(super) fn of_stopped_nodes(&self) -> io::Result<Vec<PathBuf>> {
         let is_running = |dir: &Path| {
             let lock = File::open(dir.join(LOCK_FILE_NAME));
             lock.is_ok_and(|lock| matches!(lock.try_lock_shared(), Err(TryLockError::WouldBlock)))
         };
-        let mut dirs = fs::read_dir(self.folder())?.map(|entry| Ok(entry?.path())).collect::<io::Result<Vec<_>>>()?;
-        dirs.retain(|dir| !is_running(dir));
+        let mut dirs = Vec::new();
+        for folder in subdirectories(private_files::parent_directory(&self.resolved))? {
+            dirs.extend(subdirectories(&folder)?.into_iter().filter(|dir| !is_running(dir)));
+        }
         Ok(dirs)
     }
+}
+
+/// Leaves links out, because they lead to other entries of the same directory.
+fn subdirectories(dir: &Path) -> io::Result<Vec<PathBuf>> {
+    let mut paths = fs::read_dir(dir)?.map(|entry| Ok(entry?.path())).collect::<io::Result<Vec<_>>>()?;
+    paths.retain(|path| path.is_dir() && !path.is_symlink());
+    Ok(paths)
+}
+
+/// Puts a relative path below the working directory as the shell names it. The kernel's name has no links left.
+fn as_typed(file: &Path, shell_dir: Option<PathBuf>) -> PathBuf {
+    let is_current = |dir: &PathBuf| dir.canonicalize().ok() == env::current_dir().ok();
+    shell_dir.filter(is_current).unwrap_or_default().join(file)
 }
 
 fn folder_name(file: &Path) -> String {
@@ -156,6 +172,15 @@ mod tests {
         assert_eq!(folder_of(home, "v1/../mounted.toml"), mounted);
         fs::remove_dir(first).unwrap();
         assert_eq!(folder_of(home, "current/a.toml"), folder_of(home, "v2/a.toml"));
+    }
+
+    #[test]
+    fn relative_path_keeps_the_link_by_which_the_shell_has_entered_the_directory() {
+        let home = tempfile::tempdir().unwrap();
+        let (current, file) = (home.path().join("current"), Path::new("a.toml"));
+        symlink(env::current_dir().unwrap(), &current).unwrap();
+        assert_eq!(as_typed(file, Some(current.clone())), current.join(file));
+        assert_eq!(as_typed(file, Some(home.path().to_owned())), file);
     }
 
     #[test]

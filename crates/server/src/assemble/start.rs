@@ -116,7 +116,8 @@ impl<'a> Startup<'a> {
             let files = NodeFiles::open(self.config, &self.name()).await?;
             let (origins, conditions) = open_origins(self.config, &files.queries, &self.origin_scope).await?;
             let builder = self.builder(&files).await?.start_conditions(conditions);
-            files.dir.void_unused_snapshots()?;
+            files.dir.check_values_can_follow(self.config)?;
+            files.dir.void_unused_snapshots(self.config)?;
             Ok::<_, Failure>((files, origins, builder))
         };
         let (files, origins, builder) = tokio::select! {

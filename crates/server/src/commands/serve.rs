@@ -67,7 +67,8 @@ pub(crate) struct ServeArgs {
     /// unless membership is static and every member has a node.data_dir.
     #[arg(long)]
     first_start: bool,
-    /// Drops the saved values of the groups that the node no longer has. A single node otherwise keeps them.
+    /// Drops the values that a single node has saved and can't use now: those of groups that it no longer has, or all of
+    /// them if it can't take them into its cluster.
     #[arg(long)]
     drop_unused_values: bool,
     /// Sets any configuration key by its dotted path. May be repeated; the last value wins.
@@ -98,7 +99,9 @@ impl ServeArgs {
         let overrides: Vec<Override> =
             self.origin.iter().cloned().chain(flags).chain(join).chain(self.set.iter().cloned()).collect();
         let path = self.config.as_deref();
-        Settings::load(path, &overrides).map_err(|errors| Failure::invalid_config(path, &errors))
+        let mut settings = Settings::load(path, &overrides).map_err(|errors| Failure::invalid_config(path, &errors))?;
+        settings.drops_unused_values = self.drop_unused_values;
+        Ok(settings)
     }
 }
 
@@ -140,7 +143,7 @@ async fn serve(config: &Settings, args: ServeArgs) -> Result<(), Failure> {
         // The sender is only dropped with the runtime.
         drop(stopped.wait_for(|stopped| *stopped).await);
     };
-    let (listeners, drops_unused_values) = (Listeners::open(config).await?, args.drop_unused_values);
+    let listeners = Listeners::open(config).await?;
     let assembled =
         build_daemon(config, listeners, args.first_start, |loader| loader, wait_for_stop(stopped.clone())).await?;
     let Some(daemon) = assembled.map(|daemon| daemon.reloading_from(move || args.load_settings())) else {
@@ -149,7 +152,7 @@ async fn serve(config: &Settings, args: ServeArgs) -> Result<(), Failure> {
     };
     let snapshots = daemon.node().snapshots();
     for group in snapshots.unopened_groups() {
-        if drops_unused_values {
+        if config.drops_unused_values {
             snapshots.forget(&group);
         } else {
             tracing::warn!(group, "keeping the saved values of a group that the node does not have");

@@ -85,6 +85,8 @@ section! {
         pub(crate) file: Option<PathBuf>,
         /// The user's place for state. Only a configuration that was loaded for this process has one.
         pub(crate) state_home: Option<PathBuf>,
+        /// Whether the command allows the node to drop the saved values that it can't use.
+        pub(crate) drops_unused_values: bool,
         /// The files that hold a secret, each with the key that names the file or stands in it.
         secret_files: Vec<(String, PathBuf)>,
         /// The warnings about the file and the environment themselves.

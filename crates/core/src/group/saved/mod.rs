@@ -45,7 +45,7 @@ pub struct SavingStats {
     pub awaited_slots: usize,
     /// The members that saved values wait for.
     pub missing_members: Vec<Arc<str>>,
-    /// The slots whose saved values were dropped, or that had no complete and current copy.
+    /// The slots whose saved values were dropped or incomplete, or that had no complete and current copy.
     pub lost_slots: u64,
 }
 
@@ -161,9 +161,19 @@ impl GroupSaving {
             self.cluster.identity().start_above(latest);
         }
         if next.is_none() {
-            self.state.lock().fetched.insert_all(&slots);
+            self.note_fetched(&slots);
         }
         Ok((page, next))
+    }
+
+    fn note_fetched(&self, slots: &SlotSet) {
+        let state = &mut *self.state.lock();
+        if state.blocks.as_ref().is_some_and(|blocks| !blocks.is_whole()) {
+            let slots = self.cache.slots_in_use(&slots.difference(&state.fetched)).len();
+            tracing::error!(group = %self.cache.name(), slots, "values may be lost, because the snapshot is incomplete");
+            state.stats.lost_slots += slots as u64;
+        }
+        state.fetched.insert_all(slots);
     }
 
     /// Returns the snapshot of the last run, and the slots in it that no owner has used or given up yet.

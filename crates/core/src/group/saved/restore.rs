@@ -159,10 +159,10 @@ impl GroupSaving {
         let (contents, reports, view) = (&self.moves.contents, &round.reports, self.cluster.view());
         let is_fixed = self.cluster.failover.has_fixed_members();
         let has_heard_cluster = round.is_in_cluster && reports.0.len() >= self.cluster.min_members();
-        if is_fixed && self.state.lock().blocks.as_ref().is_none_or(|blocks| blocks.count() == 0) {
-            // A snapshot without values is not worth an outage until a listed member returns.
-            unconfirmed.remove_all(&self.unused_values().1);
-        }
+        // A snapshot without values is not worth an outage until a listed member returns.
+        let (blocks, unused) = self.unused_values();
+        let valueless = if is_fixed && blocks.is_none_or(|it| it.is_empty()) { unused } else { SlotSet::default() };
+        unconfirmed.remove_all(&valueless);
 
         let saved = SlotSet::union_of(current.iter().map(|(_, slots)| slots)).union(&unconfirmed);
         let unsaved = round.slots.difference(&saved);
@@ -178,6 +178,9 @@ impl GroupSaving {
             given_up = unconfirmed.intersection(&contents.restoring());
         }
         let mut empty = settled.union(&given_up);
+        if has_heard_cluster && !may_have_keepers {
+            empty.insert_all(&unknown.intersection(&valueless));
+        }
         // A new node has no record of the members, any of which may bring values.
         let has_heard_keepers = keepers.is_empty() && (is_slow || !round.has_silent_member);
         if has_heard_cluster && (has_heard_keepers || is_overdue) {
@@ -236,7 +239,7 @@ impl GroupSaving {
             self.copies.is_some() && remembers
         };
         let own = state.record.saved.iter().filter(|saved| saved.label.is_none() && !has_second_copy(saved.view.at));
-        let has_values = state.blocks.as_ref().is_some_and(|blocks| blocks.count() > 0);
+        let has_values = state.blocks.as_ref().is_some_and(|blocks| !blocks.is_empty());
         SlotSet::union_of(own.filter(|_| has_values).map(|saved| &saved.slots)).difference(&state.fetched)
     }
 

@@ -29,14 +29,14 @@ impl MemberReports {
     pub(super) fn judge(&self, slots: &SlotSet) -> SavedVerdict {
         let mut candidates = Vec::new();
         for (keeper, report) in &self.0 {
-            candidates.extend(report.record.saved.iter().map(|saved| (keeper, saved)));
+            candidates.extend(report.record.saved.iter().map(|saved| (keeper, &report.record, saved)));
         }
         // An owner's values come before a copy, which may lack those that did not fit.
-        candidates.sort_by_key(|(_, saved)| saved.label.is_some());
+        candidates.sort_by_key(|(.., saved)| saved.label.is_some());
         let (mut verdict, mut left) = (SavedVerdict::default(), slots.clone());
-        for (keeper, saved) in candidates {
+        for (keeper, record, saved) in candidates {
             let Some(absent_witnesses) = self.absent_witnesses(&saved.view) else { continue };
-            let mut current = saved.slots.intersection(&left).difference(&self.outdated(keeper, saved));
+            let mut current = saved.slots.intersection(&left).difference(&self.outdated(keeper, record, saved));
             let takers = self.silent_takers(saved);
             let (awaited, lost): (Vec<_>, Vec<_>) = takers.partition(|taker| self.may_return(taker));
             current.remove_all(&SlotSet::union_of(lost.iter().map(|taker| &taker.slots)));
@@ -81,7 +81,7 @@ impl MemberReports {
     }
 
     /// Returns the slots of `saved` that another node has served or copied since.
-    fn outdated(&self, keeper: &str, saved: &SavedSlots) -> SlotSet {
+    fn outdated(&self, keeper: &str, kept_in: &GroupRecord, saved: &SavedSlots) -> SlotSet {
         let mut outdated = SlotSet::default();
         for (name, ServiceReport { record, .. }) in &self.0 {
             if let Some(label) = saved.label.filter(|_| is_enabled(Rule::N4Labels)) {
@@ -91,7 +91,7 @@ impl MemberReports {
                 continue;
             }
             outdated.insert_all(&record.served.later_than(saved.view.at));
-            outdated.insert_all(&rival_slots(record, saved));
+            outdated.insert_all(&rival_slots(record, kept_in, saved));
         }
         outdated
     }
@@ -99,8 +99,10 @@ impl MemberReports {
     /// Returns the slots in which the saved values of this node, whose report is the first, outdate those of another.
     pub(super) fn outdated_by_own_values(&self) -> SlotSet {
         let Some(((_, own), others)) = self.0.split_first() else { return SlotSet::default() };
-        let saved = others.iter().flat_map(|(_, report)| &report.record.saved);
-        SlotSet::union_of(saved.map(|saved| rival_slots(&own.record, saved).intersection(&saved.slots)))
+        let records = others.iter().map(|(_, report)| &report.record);
+        SlotSet::union_of(records.flat_map(|kept_in| {
+            kept_in.saved.iter().map(|saved| rival_slots(&own.record, kept_in, saved).intersection(&saved.slots))
+        }))
     }
 
     /// Returns the runs that may have taken slots since `saved` was current, and that no record speaks for.
@@ -144,12 +146,13 @@ impl MemberReports {
     }
 }
 
-/// Returns the slots that the node of `record` has saved, if it was a member of the view of `saved`. Without a quorum, both
-/// nodes may have served such a slot until they stopped, and each lacks the other's deletes.
-fn rival_slots(record: &GroupRecord, saved: &SavedSlots) -> SlotSet {
+/// Returns the slots that the node of `record` has saved, if it ran beside the keeper of `saved` as a member of its view.
+/// Without a quorum, both may have served such a slot until they stopped, and each lacks the other's deletes.
+fn rival_slots(record: &GroupRecord, kept_in: &GroupRecord, saved: &SavedSlots) -> SlotSet {
+    let keeper_started_at = kept_in.run_at(saved.view.at).map(|run| run.started_at).unwrap_or_default();
     let is_rival = |other: &&SavedSlots| {
         let was_member = record.name_at(other.view.at).is_some_and(|name| saved.view.members.contains(name));
-        saved.view.min_members == 1 && was_member
+        saved.view.min_members == 1 && was_member && other.view.at >= keeper_started_at
     };
     SlotSet::union_of(record.saved.iter().filter(is_rival).map(|other| &other.slots))
 }

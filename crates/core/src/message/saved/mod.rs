@@ -106,9 +106,13 @@ pub struct MemberRecord {
 }
 
 impl GroupRecord {
-    /// Returns the node's name at `time`, or `None` if the record begins later.
+    /// Returns the node's latest run as of `time`, or `None` if the record begins later.
+    pub(crate) fn run_at(&self, time: HybridTime) -> Option<&RecordedRun> {
+        self.runs.iter().rfind(|run| run.started_at <= time)
+    }
+
     pub(crate) fn name_at(&self, time: HybridTime) -> Option<&Arc<str>> {
-        self.runs.iter().rfind(|run| run.started_at <= time).map(|run| &run.name)
+        self.run_at(time).map(|run| &run.name)
     }
 
     /// Returns whether `served` covers the run of `taker`.

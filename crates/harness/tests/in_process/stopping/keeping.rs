@@ -79,11 +79,30 @@ async fn values_that_a_node_has_restored_alone_survive_the_merge_with_a_node_tha
 
 #[tokio::test(start_paused = true)]
 async fn listed_member_without_values_serves_although_another_is_down() {
-    let mut cluster = saving(3, Discovery::Static, 1).without_quorum().start().await;
-    stop_in_turn(&cluster, &[2, 0]).await;
-    start_among(&mut cluster, &[0], &ALL);
+    for fault in [Cluster::crash, Cluster::hold] {
+        let mut cluster = saving(2, Discovery::Static, 1).without_quorum().start().await;
+        cluster.shut_down(0).await;
+        fault(&cluster, 1);
+        start_among(&mut cluster, &[0], &[0, 1]);
+        timeout(7 * SECOND, cluster.put(0, &cluster.key_owned_by(0), "v")).await.unwrap().unwrap();
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn snapshot_from_an_earlier_stop_does_not_outdate_later_values() {
+    let mut cluster = filled(saving(2, Discovery::Gossip, 1).without_quorum()).await;
+    let key = cluster.key_owned_by(1);
+    stop_together(&cluster, &[0, 1]).await;
+    // A registry still lists the other member for a while.
+    start_among(&mut cluster, &[0], &[0, 1]);
     sleep(5 * SECOND).await;
-    cluster.put(0, &cluster.key_owned_by(0), "v").await.unwrap();
+    cluster.set_views(&[0], &[0]);
+    sleep(ABSENT_MEMBER_WAIT).await;
+    cluster.put(0, &key, "new").await.unwrap();
+    cluster.shut_down(0).await;
+    start(&mut cluster, &[0, 1]);
+    sleep(5 * SECOND).await;
+    assert_eq!(cluster.read(0, &key).await.as_deref(), Some("new"));
 }
 
 #[tokio::test(start_paused = true)]
@@ -120,6 +139,29 @@ async fn saved_copies_stand_in_for_a_node_that_has_crashed() {
         start(&mut cluster, &ALL);
         assert_nothing_is_lost(&cluster, &ALL, &format!("{discovery:?}")).await;
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn saved_copies_stand_in_for_a_node_that_does_not_return_from_a_stop_of_all() {
+    for (delay_ms, absent) in [(0, 0), (12, 1), (25, 2), (40, 1), (100, 0), (100, 2)] {
+        let mut cluster = filled(saving(3, Discovery::Gossip, 2).latency(Duration::from_millis(10))).await;
+        let others = async {
+            sleep(Duration::from_millis(delay_ms)).await;
+            stop_together(&cluster, &[1, 2]).await;
+        };
+        tokio::join!(cluster.shut_down(0), others);
+        let rest = Vec::from_iter(ALL.into_iter().filter(|index| *index != absent));
+        start(&mut cluster, &rest);
+        assert_nothing_is_lost(&cluster, &rest, &format!("{delay_ms} ms, without {absent}")).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn node_is_ready_although_some_of_its_slots_wait_for_an_absent_member() {
+    let mut cluster = filled(saving(3, Discovery::Gossip, 2)).await;
+    stop_in_turn(&cluster, &ALL).await;
+    start(&mut cluster, &[0, 1]);
+    timeout(12 * SECOND, cluster.library_node(0).ready()).await.unwrap().unwrap();
 }
 
 #[tokio::test(start_paused = true)]

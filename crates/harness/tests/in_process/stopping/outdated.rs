@@ -143,3 +143,14 @@ async fn neither_side_of_a_split_restores_what_the_other_may_have_deleted() {
     filter.disable();
     assert!(missing_keys(&cluster, 0).await.contains(&key));
 }
+
+#[tokio::test(start_paused = true)]
+async fn values_that_a_snapshot_has_no_room_for_are_reported() {
+    let mut cluster = filled(saving(3, Discovery::Static, 1)).await;
+    stop_together(&cluster, &[0, 1, 2]).await;
+    let snapshot = std::fs::File::options().write(true).open(cluster.data_dirs[0].path().join("snapshot")).unwrap();
+    snapshot.set_len(snapshot.metadata().unwrap().len() - 100).unwrap();
+    start(&mut cluster, &[0, 1, 2]);
+    assert_ne!(missing_keys(&cluster, 1).await, [""; 0]);
+    assert_eq!([0, 1, 2].map(|index| reported_slots(&cluster, &[index]) > 0), [true, false, false]);
+}

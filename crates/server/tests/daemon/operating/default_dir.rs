@@ -4,6 +4,7 @@ use std::{
     fs::{self, Permissions},
     os::unix::fs::PermissionsExt,
     path::PathBuf,
+    process::Command,
     time::Duration,
 };
 
@@ -42,11 +43,15 @@ impl Home {
         self.dir.path().join("state")
     }
 
-    async fn start(&self, file: &str, settings: &[&str]) -> Daemon {
+    fn command(&self, file: &str, settings: &[&str]) -> Command {
         let mut command = larder();
         command.env(STATE_ENV, self.state()).args(["serve", "--config"]).arg(self.dir.path().join(file));
         command.args(settings.iter().flat_map(|setting| ["--set", setting]));
-        Daemon::spawn(&mut command, None).ready().await
+        command
+    }
+
+    async fn start(&self, file: &str, settings: &[&str]) -> Daemon {
+        Daemon::spawn(&mut self.command(file, settings), None).ready().await
     }
 
     fn fixed_port(&self) -> String {
@@ -109,6 +114,40 @@ async fn values_move_to_a_new_data_dir() {
     let data_dir = format!("node.data_dir={}", home.dir.path().join("data").display());
     let node = home.start("a.toml", &["node.name=x", &data_dir]).await;
     assert_eq!(node.send(get_key("k")).await.text(), "v");
+    node.stop_within(STOP_TIME).await;
+
+    put_and_stop(home.start("a.toml", &["node.name=x"]).await, "newer").await;
+    let node = home.start("a.toml", &["node.name=x", &data_dir]).await;
+    assert_eq!(node.send(get_key("k")).await.text(), "newer");
+    node.stop_within(STOP_TIME).await;
+
+    let mut node = home.start("a.toml", &["node.name=x"]).await;
+    assert_eq!(node.send(delete_key("k")).await.status, 204);
+    node.kill();
+    assert_empty(&home.start("a.toml", &["node.name=x", &data_dir]).await).await;
+}
+
+#[tokio::test]
+async fn start_in_a_cluster_that_cannot_take_the_values_along_fails_until_they_are_dropped() {
+    let home = Home::new();
+    let data_dir = format!("node.data_dir={}", home.dir.path().join("data").display());
+    let (port, members) = (home.fixed_port(), format!("cluster.members=['x={}']", home.peer.address()));
+    let over_http = ["cluster.discovery=static", &members, "node.transport=http", &data_dir];
+    let gossiping = ["cluster.discovery=gossip", "cluster.gossip=127.0.0.1:0", "cluster.min_members=2"];
+    let single = [port.as_str(), "node.name=x"];
+    for (cluster, cause) in [(&gossiping[..], "node.data_dir"), (&over_http, "node.transport")] {
+        put_and_stop(home.start("a.toml", &single).await, "v").await;
+        let mut member = home.command("a.toml", &[&single, cluster].concat());
+        let refused = Daemon::spawn(&mut member, None);
+        assert_eq!(refused.exit_code().await, Some(1));
+        assert!([cause, "--drop-unused-values"].iter().all(|it| refused.stderr().contains(it)), "{}", refused.stderr());
+        let node = home.start("a.toml", &single).await;
+        assert_eq!(node.send(get_key("k")).await.text(), "v");
+        node.stop_within(STOP_TIME).await;
+
+        Daemon::spawn(member.arg("--drop-unused-values"), None).listening().await.stop_within(STOP_TIME).await;
+        assert_empty(&home.start("a.toml", &single).await).await;
+    }
 }
 
 #[tokio::test]
@@ -185,8 +224,9 @@ async fn node_waits_for_its_locks_from_another_working_directory_but_not_for_a_r
     assert_eq!(lock_status(&first).await, 200);
     assert_eq!(lock_status(&home.start("a.toml", &["node.name=y"]).await).await, 200);
     first.kill();
-    assert_eq!(lock_status(&home.start("a.toml", &["node.name=x"]).await).await, 503);
-    assert_eq!(lock_status(&home.start("b.toml", &["node.name=x"]).await).await, 200);
+    for renamed_file in ["b.toml", "a.toml"] {
+        assert_eq!(lock_status(&home.start(renamed_file, &["node.name=x"]).await).await, 503);
+    }
 }
 
 #[tokio::test]

@@ -53,7 +53,7 @@ async fn node_keeps_the_values_of_a_forgotten_group_until_it_is_told_to_drop_the
     let daemon = Daemon::start(&without).await;
     let problem = named(&daemon, "unused_values").await;
     assert_says(&problem, "detail", "g");
-    assert_says(&problem, "advice", "--drop-unused-values");
+    assert_says(&problem, "action", "--drop-unused-values");
     daemon.stop_within(STOP_TIME).await;
 
     let daemon = Daemon::start(&without).await;
