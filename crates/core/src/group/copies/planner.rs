@@ -94,6 +94,8 @@ impl CopyPlanner {
 
         // Without a quorum this node may have been replaced, and a new copy could outrank that of its successor (K4).
         if !parts.cluster.has_quorum() {
+            // A backup that restarts meanwhile would accept such a copy as current, having forgotten the successor's.
+            self.streams.retain(|stream| !stream.waits_to_begin_empty());
             self.needs_plan = true;
             return;
         }

@@ -1,5 +1,7 @@
 //! Saved values that must not return, and the reports of their loss.
 
+use larder_core::internal::BackupOp;
+
 use super::*;
 
 const ALL: [usize; 3] = [0, 1, 2];
@@ -142,4 +144,39 @@ async fn neither_side_of_a_split_restores_what_the_other_may_have_deleted() {
     sleep(10 * SECOND).await;
     filter.disable();
     assert!(missing_keys(&cluster, 0).await.contains(&key));
+}
+
+#[tokio::test(start_paused = true)]
+async fn owner_that_was_cut_off_begins_no_copy_on_a_member_that_has_restarted() {
+    let mut cluster = filled(saving(4, Discovery::Gossip, 2)).await;
+    let is_copied_to_first = |key: &String| cluster.owner(key) == 3 && cluster.stand_in(key) == 0;
+    let key = numbered_keys(KEY_COUNT).into_iter().find(is_copied_to_first).unwrap();
+    // The owner loses the key's backup, and is cut off before the next one has heard of its copy.
+    let is_begin = |call: &ControlCall| matches!(call, ControlCall::Backup { op: BackupOp::Begin { .. }, .. });
+    cluster.withhold_from(3, 1, is_begin);
+    cluster.withhold_from(3, 2, is_begin);
+    cluster.cut(3, 0);
+    cluster.set_views(&[3], &[1, 2, 3]);
+    sleep(SECOND / 2).await;
+    cluster.cut_off(3);
+    cluster.set_views(&ALL, &ALL);
+    sleep(10 * SECOND).await;
+    cluster.delete(0, &key).await.unwrap();
+    stop_together(&cluster, &ALL).await;
+
+    // Each of them meets the former owner while too few nodes run for a quorum.
+    for (index, other) in [(1, 2), (2, 1)] {
+        cluster.connect(&[index, 3]);
+        cluster.cut(other, 3);
+        start_among(&mut cluster, &[index], &[index, 3]);
+        sleep(5 * SECOND).await;
+        cluster.cut(index, 3);
+    }
+    cluster.crash(3);
+    cluster.connect(&[0, 1, 2, 3]);
+    cluster.set_views(&[1, 2], &[1, 2]);
+    start_among(&mut cluster, &[3], &[1, 2, 3]);
+    sleep(10 * SECOND).await;
+    start_among(&mut cluster, &[0], &[0, 1, 2, 3]);
+    assert_eq!(missing_keys(&cluster, 0).await, [key]);
 }

@@ -281,6 +281,11 @@ impl CopyStream {
         self.due_at = Instant::now();
     }
 
+    /// Returns whether the backup has yet to accept a copy that does not continue one which it holds.
+    pub(super) fn waits_to_begin_empty(&self) -> bool {
+        matches!(self.start, Some(CopyStart::Empty | CopyStart::Staged))
+    }
+
     /// Returns whether the backup has made this the latest copy, so that it can confirm writes.
     pub(super) fn is_open(&self) -> bool {
         self.role == StreamRole::Current && self.start.is_none()
