@@ -119,7 +119,7 @@ impl Node {
         let mut backlog = inherited.backlog.clone();
         drop(inherited);
         for group in self.groups().iter().filter(|group| !group.has_origin()) {
-            backlog.extend(group.courier().pending().into_iter().map(|pending| (group.name().clone(), pending)));
+            backlog.extend(group.courier().repeated().into_iter().map(|pending| (group.name().clone(), pending)));
         }
         let takers = self.0.cluster.takers_of(&Slot::all().collect());
         MemberRecord { stopped_at: self.0.cluster.next_version().reading(), takers, groups, backlog }
@@ -184,7 +184,7 @@ impl Node {
             (unopened.map(|group| self.record_of(group, &inherited)), inherited.backlog_of(name), inherited.is_starting)
         };
         if let Ok(group) = self.group_for_peer(peer_name) {
-            pending.extend(group.courier().pending());
+            pending.extend(group.courier().repeated());
             return Ok((group.saving().report(slots), pending));
         }
         if record.is_none() && (is_starting || self.0.groups.is_expecting_groups()) {

@@ -97,6 +97,8 @@ pub(super) struct Backlog {
     unfinished: BTreeMap<u64, Instant>,
     /// Those that a caller or a worker is attempting, as they were before that.
     under_way: BTreeMap<u64, Invalidation>,
+    /// Those that are neither queued nor repeated yet.
+    first_attempts: BTreeSet<u64>,
     queues: BTreeMap<Destination, DestinationQueue>,
     /// The number of keys and tags in the queues.
     queued_len: usize,
@@ -125,6 +127,7 @@ impl Backlog {
     pub(super) fn accept(&mut self, create: impl FnOnce(u64) -> Invalidation) -> Invalidation {
         self.next_number += 1;
         self.unfinished.insert(self.next_number, Instant::now());
+        self.first_attempts.insert(self.next_number);
         let invalidation = create(self.next_number);
         self.under_way.insert(self.next_number, invalidation.clone());
         invalidation
@@ -133,6 +136,16 @@ impl Backlog {
     pub(super) fn finish(&mut self, number: u64) {
         self.unfinished.remove(&number);
         self.under_way.remove(&number);
+        self.first_attempts.remove(&number);
+    }
+
+    /// Records that the first attempt of an invalidation is over.
+    pub(super) fn end_first_attempt(&mut self, number: u64) {
+        self.first_attempts.remove(&number);
+    }
+
+    pub(super) fn is_in_first_attempt(&self, number: u64) -> bool {
+        self.first_attempts.contains(&number)
     }
 
     pub(super) fn all(&self) -> impl Iterator<Item = &Invalidation> {
@@ -176,6 +189,7 @@ impl Backlog {
     /// Queues an invalidation. Returns whether the caller must start a worker, which [takes](Self::take) from that queue.
     pub(super) fn push(&mut self, destination: Destination, invalidation: Invalidation) -> bool {
         self.under_way.remove(&invalidation.number);
+        self.end_first_attempt(invalidation.number);
         let queue = self.queues.entry(destination).or_default();
         if let Some(queued) = queue.by_target.get_mut(&invalidation.target) {
             self.unfinished.remove(&queued.absorb(&invalidation));
@@ -218,6 +232,7 @@ impl Backlog {
     /// Empties the queues in favour of an invalidation of the `whole_group`, which the caller must then queue.
     pub(super) fn replace_with(&mut self, whole_group: &mut Invalidation) {
         self.under_way.remove(&whole_group.number);
+        self.end_first_attempt(whole_group.number);
         for queue in self.queues.values_mut() {
             queue.order = VecDeque::new();
             for queued in mem::take(&mut queue.by_target).into_values() {

@@ -143,6 +143,9 @@ impl InvalidationCourier {
         deadline: Instant,
     ) -> Result<InvalidationOutcome, Error> {
         let is_repeat = mem::replace(&mut invalidation.is_repeat, true);
+        if is_repeat {
+            self.backlog.lock().end_first_attempt(invalidation.number);
+        }
         let cutoff = &mut invalidation.cutoff;
         self.cluster.check_may_wait()?;
         self.cache.check_sharding()?;
@@ -249,6 +252,14 @@ impl InvalidationCourier {
     pub fn pending(&self) -> Vec<PendingInvalidation> {
         let backlog = self.backlog.lock();
         backlog.all().map(|it| it.cutoff.describe(it.target.clone(), &self.cluster)).collect()
+    }
+
+    /// Lists those that apply to saved values (N4). A first attempt must not, because it may yet be refused, which
+    /// promises that nothing is removed. Or it arrives afterwards, and removes a second value.
+    pub(crate) fn repeated(&self) -> Vec<PendingInvalidation> {
+        let backlog = self.backlog.lock();
+        let repeated = backlog.all().filter(|it| !backlog.is_in_first_attempt(it.number));
+        repeated.map(|it| it.cutoff.describe(it.target.clone(), &self.cluster)).collect()
     }
 
     /// Asks `peer` to repeat the `pending` invalidations. Returns whether it has agreed.

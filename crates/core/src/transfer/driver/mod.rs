@@ -185,7 +185,7 @@ impl ClaimDriver {
         let mut opened = openings.take();
         loop {
             for group in opened.into_iter().filter(|group| group.parts().moves.withholds_slots()) {
-                restores.spawn(async move { group.saving().restore(|| group.courier().pending()).await });
+                restores.spawn(async move { group.saving().restore(|| group.courier().repeated()).await });
             }
             opened = openings.next().await;
         }

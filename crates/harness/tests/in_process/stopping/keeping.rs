@@ -176,3 +176,17 @@ async fn values_of_a_strong_group_are_kept() {
     start(&mut cluster, &ALL);
     tokio::select! { never = prove(&cluster) => never, () = assert_nothing_is_lost(&cluster, &ALL, "strong") => {} }
 }
+
+#[tokio::test(start_paused = true)]
+async fn invalidation_that_is_refused_for_lack_of_a_quorum_removes_no_saved_value() {
+    let mut cluster = filled(saving(3, Discovery::Gossip, 1)).await;
+    stop_together(&cluster, &ALL).await;
+    start(&mut cluster, &[0]);
+    let group = &cluster.groups[0];
+    let (by_key, by_tag) = tokio::join!(group.invalidate("k1", 5 * SECOND), group.invalidate_tags(&["k2"], 5 * SECOND));
+    for refusal in [by_key.unwrap_err(), by_tag.unwrap_err()] {
+        assert_ne!(refusal.kind(), ErrorKind::Indeterminate);
+    }
+    start_among(&mut cluster, &[1, 2], &ALL);
+    assert_nothing_is_lost(&cluster, &ALL, "after refusals").await;
+}
