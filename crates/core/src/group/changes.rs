@@ -120,6 +120,24 @@ impl ChangeRecord {
         self.keep_within_limit(&mut state);
     }
 
+    /// Dates this node's takeovers of `slots` to now, because it has withheld them so far (N4). It has neither values
+    /// nor changes of them, while the other side may have restored saved values after its own takeover.
+    pub(super) fn postpone_own_takeovers(&self, slots: &SlotSet) {
+        let mut state = self.state.lock();
+        for (takeover, slots) in state.takeovers.within(slots).into_iter().filter(|(it, _)| self.is_own(it)) {
+            state.takeovers.assign(&slots, Some(SplitPoint { since: self.cluster.next_version(), ..takeover }));
+        }
+    }
+
+    /// Returns the slots that this run has taken over itself.
+    pub(super) fn own_takeovers(&self) -> SlotSet {
+        self.state.lock().takeovers.union_where(|takeover| self.is_own(takeover))
+    }
+
+    fn is_own(&self, takeover: &SplitPoint) -> bool {
+        takeover.since.incarnation() == self.cluster.identity().incarnation()
+    }
+
     /// Returns the part of the record that is about `slots`.
     pub(super) fn of(&self, slots: &SlotSet) -> RecordedChanges {
         let state = self.state.lock();

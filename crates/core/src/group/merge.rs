@@ -142,22 +142,11 @@ impl SplitMerger {
         }
     }
 
-    /// Makes this side the later one in those of `slots` that it has taken over but still withholds (N4). It has neither
-    /// values nor changes of them, while the other side may have restored saved values after its own takeover.
-    fn renew_unserved_takeovers(&self, slots: &SlotSet) {
-        let withheld = slots.intersection(&self.moves.contents.withheld());
-        let is_own = |takeover: &SplitPoint| takeover.since.incarnation() == self.cluster.identity().incarnation();
-        let unserved = self.record.of(&withheld).takeovers.union_where(is_own);
-        if !unserved.is_empty() {
-            let (mut record, since) = (RecordedChanges::default(), self.cluster.next_version());
-            record.takeovers.assign(&unserved, Some(SplitPoint { since, from: None, is_recorded: true }));
-            self.record.replace(&unserved, &record);
-        }
-    }
-
     /// Called before `slots` are purged. Keeps the values of the `contested` ones, and ends the record of the others.
     pub(super) fn prepare_purge(&self, slots: &SlotSet, contested: &SlotSet) {
-        self.set_aside(contested);
+        // This node has no side in a slot that it has withheld since it took it over (N4).
+        let unserved = self.record.own_takeovers().intersection(&self.moves.contents.withheld());
+        self.set_aside(&contested.difference(&unserved));
         let ended = slots.difference(&self.set_aside.lock().slots);
         self.record.replace(&ended, &RecordedChanges::default());
     }
@@ -202,7 +191,7 @@ impl SplitMerger {
 
     /// Answers [`MoveOp::Changes`](crate::message::MoveOp::Changes).
     pub(super) fn report_changes(&self, slots: &SlotSet, after: Option<&Key>) -> ChangePage {
-        self.renew_unserved_takeovers(slots);
+        self.record.postpone_own_takeovers(&slots.intersection(&self.moves.contents.withheld()));
         let restored = self.copies.iter().flat_map(|copies| copies.restored_from(slots)).collect();
         let confirming = self.copies.iter().flat_map(|copies| copies.final_labels(slots)).collect();
         ChangePage { restored, confirming, ..self.record.page(slots, after) }
@@ -215,7 +204,6 @@ impl SplitMerger {
         if mine.slots.is_empty() && !has_changes {
             return self.record.replace(slots, &RecordedChanges::default());
         }
-        self.renew_unserved_takeovers(slots);
         let own_changes = self.record.of(&mine.slots);
         let theirs = match ask_for_changes(&self.cluster, &self.moves, from, slots).await {
             Ok(theirs) => theirs,

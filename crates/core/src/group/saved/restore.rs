@@ -224,6 +224,7 @@ impl GroupSaving {
         let rivalled = reports.outdated_by_own_values().intersection(&empty);
         state.record.served.raise(&rivalled, self.cluster.next_version().reading());
         drop(state);
+        self.moves.changes.postpone_own_takeovers(&empty);
         self.moves.contents.stop_withholding(&empty);
     }
 

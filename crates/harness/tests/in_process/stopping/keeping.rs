@@ -190,3 +190,18 @@ async fn invalidation_that_is_refused_for_lack_of_a_quorum_removes_no_saved_valu
     start_among(&mut cluster, &[1, 2], &ALL);
     assert_nothing_is_lost(&cluster, &ALL, "after refusals").await;
 }
+
+#[tokio::test(start_paused = true)]
+async fn restored_values_survive_a_merge_with_a_node_that_took_their_slots_first() {
+    let mut cluster = filled(saving(2, Discovery::Gossip, 1).without_quorum()).await;
+    stop_in_turn(&cluster, &[1, 0]).await;
+    for index in [1, 0] {
+        cluster.restart(index, &listed(&[index]));
+        sleep(SECOND).await;
+    }
+    // The first node learns that nothing is left to wait for, before it gets its slots from the other.
+    cluster.set_views(&[1], &[0, 1]);
+    sleep(5 * SECOND).await;
+    cluster.set_views(&[0, 1], &[0, 1]);
+    assert_nothing_is_lost(&cluster, &[0, 1], "after the merge").await;
+}
