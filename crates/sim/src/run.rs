@@ -1,6 +1,13 @@
 //! [`Run`]: one seed, from its plan to its report.
 
-use std::{env, fmt, panic, process, thread, time::Duration};
+use std::{
+    env, fmt, fs, io, panic,
+    path::{Path, PathBuf},
+    process, thread,
+    time::Duration,
+};
+
+use tempfile::TempDir;
 
 use crate::{
     SimResult,
@@ -15,6 +22,9 @@ const TRANSIT_RULE: &str = "P8";
 
 /// The real time after which a run counts as hung. A slow one takes a few seconds without optimization.
 const REAL_TIME_MAX: Duration = Duration::from_secs(150);
+
+/// A file system in memory, on which syncing a snapshot takes no time.
+const MEMORY_DIR: &str = "/dev/shm";
 
 /// Everything that decides a run. It is displayed as the options that replay it.
 #[derive(Clone, Copy)]
@@ -39,9 +49,10 @@ impl Run {
 
     /// Runs in this process, which must not have run a seed before. Returns whether the checks passed.
     pub(crate) fn execute(self, logs: bool) -> SimResult<bool> {
-        exit_on_panic_or_hang();
+        let files = create_temp_dir()?;
+        exit_on_panic_or_hang(files.path().to_owned());
         larder_core::simulation::enter(self.without);
-        let scheduler = Scheduler::new(Plan::new(self.seed, self.mode))?;
+        let scheduler = Scheduler::new(Plan::new(self.seed, self.mode), files.path())?;
         let world = scheduler.world();
         if self.without == Some(TRANSIT_RULE) {
             larder_peer::grpc::simulation::ignore_transit();
@@ -79,10 +90,19 @@ impl fmt::Display for Run {
     }
 }
 
+/// Creates the directory for the nodes' data directories.
+fn create_temp_dir() -> io::Result<TempDir> {
+    let parent = if Path::new(MEMORY_DIR).is_dir() { MEMORY_DIR.into() } else { env::temp_dir() };
+    TempDir::with_prefix_in("larder-sim-", parent)
+}
+
 /// Tokio would hide a task's panic, and a task that never waits would stop the simulated time.
-fn exit_on_panic_or_hang() {
-    panic::set_hook(Box::new(|panic| {
+fn exit_on_panic_or_hang(temp_dir: PathBuf) {
+    panic::set_hook(Box::new(move |panic| {
         eprintln!("{panic}");
+        if let Err(error) = fs::remove_dir_all(&temp_dir) {
+            eprintln!("can't remove {}: {error}", temp_dir.display());
+        }
         process::exit(1);
     }));
     thread::spawn(|| {

@@ -3,6 +3,7 @@
 mod fault;
 mod random;
 mod scenario;
+mod stops;
 
 use std::{fmt, ops::Range, time::Duration};
 
@@ -19,6 +20,11 @@ pub(crate) const HOT_LEASE: Duration = Duration::from_secs(1);
 pub(crate) const HARD_TIMEOUT: Duration = Duration::from_secs(2);
 pub(crate) const LEASE_TTL: Duration = Duration::from_secs(3);
 pub(crate) const WRITE_DELAY: Duration = Duration::from_millis(300);
+
+pub(crate) const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// How long saved values wait for a member that no static list has (N4).
+pub(crate) const ABSENT_MEMBER_WAIT: Duration = Duration::from_secs(120);
 
 /// How long a node takes to give up on a claim or a request to the registry, and to repeat it.
 pub(crate) const RETRY_TIME: Duration = Duration::from_millis(1_500);
@@ -40,6 +46,9 @@ const MANY_NODES_ONE_IN: u8 = 12;
 
 /// One run in this many has locks, whose quiet period makes it several times as long.
 const LOCKS_ONE_IN: u8 = 8;
+
+/// In one run in this many, the nodes have no data directories.
+const NO_DATA_DIRS_ONE_IN: u8 = 8;
 
 /// Room for all values of a run. A larger store has more shards, and takes longer to set up.
 const CAPACITY_BYTES: u64 = 7 << 20;
@@ -108,11 +117,13 @@ const THROUGH: GroupPlan = GroupPlan { name: "through", backing: Backing::Throug
 
 const BEHIND: GroupPlan = GroupPlan { name: "behind", backing: Backing::Behind, ..PLAIN };
 
+const STRONG: GroupPlan = GroupPlan { name: "strong", is_strong: true, ..PLAIN };
+
 const GROUPS: [GroupPlan; 5] = [
     PLAIN,
     THROUGH,
     BEHIND,
-    GroupPlan { name: "strong", is_strong: true, ..PLAIN },
+    STRONG,
     GroupPlan { name: "strong-through", backing: Backing::Through, is_strong: true, ..PLAIN },
 ];
 
@@ -134,7 +145,7 @@ impl GroupPlan {
     }
 }
 
-/// The values that a group with copies gets before the first fault, and that no client changes afterwards.
+/// The values that a group without an origin gets before the first fault, and that change at most once afterwards.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Residents {
     pub(crate) count: usize,
@@ -152,6 +163,8 @@ pub(crate) struct Plan {
     pub(crate) min_members: usize,
     pub(crate) groups: Vec<GroupPlan>,
     pub(crate) has_locks: bool,
+    /// Whether a node that stops cleanly saves its values.
+    pub(crate) has_data_dirs: bool,
     pub(crate) origin_fences: bool,
     /// Whether the groups follow a change feed. It never fails, and reports no changes.
     pub(crate) has_feed: bool,
@@ -181,6 +194,7 @@ impl Plan {
             _ => Discovery::Static,
         };
         let nodes = pick(rng, [3, 3, 4]);
+        let stop_rng = &mut Rng::with_seed(seed).fork().fork().fork();
         let mut plan = Self {
             seed,
             mode,
@@ -190,6 +204,7 @@ impl Plan {
             min_members: if mode == Mode::MinMembers { nodes / 2 + 1 } else { 1 },
             groups: groups(rng, mode, discovery),
             has_locks: Rng::with_seed(!seed).fork().u8(..LOCKS_ONE_IN) == 0,
+            has_data_dirs: stop_rng.u8(..NO_DATA_DIRS_ONE_IN) > 0,
             origin_fences: rng.bool(),
             has_feed: false,
             zones: 1,
@@ -210,7 +225,9 @@ impl Plan {
         // A cluster with a quorum takes longer to form, and has to store the residents before the first fault.
         let late_start = start.max(millis(setup_rng, if has_quorum { 6_500..7_000 } else { 4_000..4_500 }));
         let may_aim = matches!(mode, Mode::Single | Mode::MinMembers) && discovery != Discovery::Static;
+        let stops_all = stop_rng.u8(..if has_quorum { 3 } else { 7 }) == 0;
         match setup_rng.u8(..if has_quorum { 48 } else { 88 }) {
+            _ if stops_all => plan.add_full_stop(rng, late_start, mode == Mode::Rollout || stop_rng.u8(..3) == 0),
             0..4 if may_aim => plan.add_zone_loss(rng, late_start),
             4..6 if may_aim => plan.add_full_group(rng, late_start),
             6 if may_aim => plan.add_slow_drain(rng, late_start),
@@ -257,11 +274,21 @@ impl Plan {
         self.groups.iter().any(|group| group.has_copies)
     }
 
+    pub(crate) fn stops_all_nodes(&self) -> bool {
+        matches!(self.scenario, Scenario::CleanStop | Scenario::DisturbedStop)
+    }
+
+    /// Returns the group that gets the residents, if any does.
+    pub(crate) fn group_with_residents(&self) -> Option<GroupPlan> {
+        self.groups.iter().copied().find(|group| group.has_copies || self.stops_all_nodes())
+    }
+
     /// Returns whether a run is worth trying without `rule`.
     pub(crate) fn may_need(&self, rule: &str) -> bool {
         match rule {
             "K4" => self.replaces_running_owner,
             "M2" | "T3Alone" => self.scenario == Scenario::LoneFault,
+            _ if rule.starts_with("N4") => self.stops_all_nodes(),
             _ if rule.starts_with('K') => self.has_copies(),
             _ => !rule.starts_with('B') || self.writes_behind(),
         }
@@ -323,6 +350,7 @@ impl fmt::Display for Plan {
         let groups: Vec<_> = self.groups.iter().map(|group| group.name).collect();
         write!(f, "{}, {discovery:?}, nodes: {nodes}, zones: {zones}, min_members: {min_members}", scenario.name())?;
         write!(f, ", groups: {groups:?}, fencing origin: {origin_fences}, feed: {has_feed}")?;
+        write!(f, ", data directories: {}", self.has_data_dirs)?;
         self.link_bytes_per_second.map_or(Ok(()), |speed| write!(f, ", links: {speed} B/s"))
     }
 }

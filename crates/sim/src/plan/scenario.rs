@@ -39,10 +39,12 @@ pub(crate) enum Scenario {
     WrongClock,
     ReadOnlyDisk,
     LoneFault,
+    CleanStop,
+    DisturbedStop,
 }
 
 impl Scenario {
-    pub(crate) const ALL: [Self; 17] = [
+    pub(crate) const ALL: [Self; 19] = [
         Self::Random,
         Self::Rollout,
         Self::Blackout,
@@ -60,6 +62,8 @@ impl Scenario {
         Self::WrongClock,
         Self::ReadOnlyDisk,
         Self::LoneFault,
+        Self::CleanStop,
+        Self::DisturbedStop,
     ];
 
     pub(crate) fn name(self) -> &'static str {
@@ -81,6 +85,8 @@ impl Scenario {
             Self::WrongClock => "wrong-clock",
             Self::ReadOnlyDisk => "read-only-disk",
             Self::LoneFault => "lone-fault",
+            Self::CleanStop => "clean-stop",
+            Self::DisturbedStop => "disturbed-stop",
         }
     }
 }
@@ -324,13 +330,13 @@ impl Plan {
         self.add(start, start + millis(rng, 1_000..12_000), fault);
     }
 
-    fn add(&mut self, start: Duration, end: Duration, fault: Fault) {
+    pub(super) fn add(&mut self, start: Duration, end: Duration, fault: Fault) {
         let index = self.faults.partition_point(|other| other.start <= start);
         self.faults.insert(index, PlannedFault { start, end, fault });
     }
 
     /// Returns the nodes in a random order, except that the owner of an unsharded group and its next owner come first.
-    fn victims(&self, rng: &mut Rng) -> Vec<usize> {
+    pub(super) fn victims(&self, rng: &mut Rng) -> Vec<usize> {
         let mut nodes: Vec<usize> = (0..self.nodes).collect();
         rng.shuffle(&mut nodes);
         if let Some(group) = self.groups.iter().find(|group| group.is_unsharded) {

@@ -9,8 +9,8 @@ use std::time::Duration;
 use self::exceptions::Exceptions;
 use crate::{
     check::{
-        OpKind, Operation, Outcome, Version, Violation, counters, exclusion, expiry, freshness, linearizability, loads,
-        overlap, versions,
+        OpKind, Operation, Outcome, Period, Version, Violation, counters, exclusion, expiry, freshness,
+        linearizability, loads, overlap, versions,
     },
     plan::Backing,
     values::parse_id,
@@ -108,9 +108,12 @@ fn check_open_invalidations(world: &World, history: &KeyHistory, exceptions: &Ex
 
 /// Returns the first request that failed outside an outage.
 fn check_availability(history: &KeyHistory, exceptions: &Exceptions<'_>) -> Result<(), Violation> {
+    // Thousands of requests can fail in these outages, and finding all outages for each would take minutes.
+    let waits = exceptions.waits_for_witnesses(history);
     for &index in &history.refusals {
         let request = &history.operations[index];
-        if !exceptions.outages(history, index).iter().any(|it| overlap(it, &(request.began..request.ended))) {
+        let is_in = |outages: &[Period]| outages.iter().any(|it| overlap(it, &(request.began..request.ended)));
+        if !is_in(&waits) && !is_in(&exceptions.outages(history, index)) {
             return Err(Violation::new(index, format!("a request failed outside an outage: {request}")));
         }
     }

@@ -112,7 +112,7 @@ pub(crate) enum Usage {
     Row,
     /// A row that never changes, so that one load is enough.
     Constant,
-    /// A value that is put once, before the first fault.
+    /// A value that is put before the first fault. If all nodes stop, it may be replaced or invalidated once.
     Resident,
     Counter(CounterKind),
     Lock,

@@ -12,7 +12,7 @@ use super::{
 };
 use crate::{
     check::Outcome,
-    plan::{HOT_LEASE, Scenario},
+    plan::{HOT_LEASE, Plan, Scenario},
     world::{Event, World},
 };
 
@@ -29,6 +29,9 @@ const PUT_LEAD: Duration = Duration::from_secs(2);
 
 /// How long before the start or the end of a fault the clients look at what is cached.
 const READ_LEAD: Duration = Duration::from_millis(400);
+
+/// How far from the start or the end of a fault a resident changes, in milliseconds.
+const CHANGE_DISTANCE_MS_MAX: u64 = 2_000;
 
 pub(super) async fn use_rows(world: &Arc<World>) -> History {
     let (mut rng, plan) = (world.rng(), &world.plan);
@@ -73,9 +76,9 @@ pub(super) async fn use_idle_rows(world: &Arc<World>) -> History {
 /// Puts the residents, and reads them once the faults are over and the copies are complete again.
 pub(super) async fn use_residents(world: &Arc<World>) -> History {
     let (mut rng, plan) = (world.rng(), &world.plan);
-    let Some(group) = plan.groups.iter().find(|group| group.has_copies) else { return History::new() };
+    let Some(group) = plan.group_with_residents() else { return History::new() };
     let keys = (0..plan.residents.count).map(|index| format!("r{index}-{}", rng.u16(..)));
-    let clients: Vec<_> = keys.map(|key| KeyClient::new(world, *group, key, Usage::Resident, None)).collect();
+    let clients: Vec<_> = keys.map(|key| KeyClient::new(world, group, key, Usage::Resident, None)).collect();
     let first_uses = join_all(clients.iter().map(|client| settle_resident(client, rng.fork())));
     join!(first_uses, sleep(plan.faults_end() + 2 * HOT_LEASE));
 
@@ -90,17 +93,27 @@ pub(super) async fn use_residents(world: &Arc<World>) -> History {
 }
 
 /// Puts a resident. In a full group, a read then shows whether it has stayed. Elsewhere, a few are read during the faults.
+/// If all nodes stop, half of the residents change instead, so that a snapshot may have their old values.
 async fn settle_resident(client: &Arc<KeyClient>, mut rng: Rng) {
     let plan = &client.world.plan;
     let start = plan.faults[0].start;
-    let read_at = match plan.scenario {
-        Scenario::FullGroup => Some(start - READ_LEAD),
-        _ => (rng.u8(..8) == 0).then(|| start + (plan.faults_end() - start).mul_f64(rng.f64())),
+    let second_use = match plan.scenario {
+        Scenario::FullGroup => Some((start - READ_LEAD, Request::Read)),
+        _ if plan.stops_all_nodes() && rng.bool() => Some(draw_change(plan, &mut rng)),
+        _ => (rng.u8(..8) == 0).then(|| (start + (plan.faults_end() - start).mul_f64(rng.f64()), Request::Read)),
     };
     join!(
         after(start - PUT_LEAD + up_to_ms(&mut rng, 1_000), client.send_to_any(Request::Write)),
-        join_all(read_at.map(|at| after(at, client.send_to_any(Request::Read)))),
+        join_all(second_use.map(|(at, request)| after(at, client.send_to_any(request)))),
     );
+}
+
+/// Returns a change shortly before a node stops, or shortly after one starts.
+fn draw_change(plan: &Plan, rng: &mut Rng) -> (Duration, Request) {
+    let fault = plan.faults[rng.usize(..plan.faults.len())];
+    let distance = up_to_ms(rng, CHANGE_DISTANCE_MS_MAX);
+    let at = if rng.u8(..3) == 0 { fault.end + distance } else { fault.start - distance / 2 };
+    (at, if rng.u8(..3) == 0 { Request::Write } else { Request::Invalidate })
 }
 
 async fn read_resident(client: &Arc<KeyClient>) -> KeyHistory {

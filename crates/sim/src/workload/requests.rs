@@ -78,10 +78,9 @@ impl Call {
             (_, Request::Read) | (Usage::Constant, _) if rng.u8(..3) == 0 => call.get_many(rng).await,
             (_, Request::Read) | (Usage::Constant, _) => call.get().await,
             (Usage::Counter(kind), _) => call.increment(kind, rng).await,
-            (Usage::Resident, _) => call.write(rng).await,
             (Usage::Row, _) => call.change_row(rng).await,
-            (Usage::Register, Request::Write) => call.write(rng).await,
-            (Usage::Register, Request::Invalidate) => {
+            (Usage::Register | Usage::Resident, Request::Write) => call.write(rng).await,
+            (Usage::Register | Usage::Resident, Request::Invalidate) => {
                 let op = if call.group.has_origin() { OpKind::Invalidate } else { OpKind::Delete };
                 let invalidate = async |index| call.invalidate(index, rng).await.map(|()| Outcome::Acknowledged(None));
                 call.record_write(op, invalidate).await
@@ -180,7 +179,7 @@ impl Call {
                 client.note_mark(index, MarkScope::Group);
                 group.invalidate_all(*timeout).await
             }
-            1..12 if group.has_origin() || client.usage == Usage::Row => {
+            1..12 if group.has_origin() || client.usage != Usage::Register => {
                 client.note_mark(index, MarkScope::Tag);
                 group.invalidate_tags(&[&client.key], *timeout).await
             }

@@ -1,11 +1,11 @@
 //! [`Process`]: one incarnation of a node. It starts, awaits and stops the node through the builder, as the daemon does.
 
-use std::{future::pending, io, sync::Arc, time::Duration};
+use std::{future::pending, io, path::PathBuf, sync::Arc, time::Duration};
 
 use futures_util::future::BoxFuture;
 use larder::{
     NodeBuilder,
-    internal::{COPY_OVERTIME_MAX, ServerPorts, ServerSetup, SettingNames, SimulatedHost},
+    internal::{COPY_OVERTIME_MAX, KeptGroup, ServerPorts, ServerSetup, SettingNames, SimulatedHost},
 };
 use larder_cluster::Static;
 use larder_core::{
@@ -27,12 +27,10 @@ use super::{Event, World, gossip::FakeGossip, journal::FakeJournal, origin::Orig
 use crate::{
     editors::add_editors,
     plan::{
-        Backing, Discovery, Fault, GroupPlan, HARD_TIMEOUT, HOT_LEASE, LARGE_VALUE_LEN, LEASE_TTL, PlannedFault,
-        WRITE_DELAY,
+        Backing, DRAIN_TIMEOUT, Discovery, Fault, GroupPlan, HARD_TIMEOUT, HOT_LEASE, LARGE_VALUE_LEN, LEASE_TTL,
+        PlannedFault, WRITE_DELAY,
     },
 };
-
-const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The longest write of the consent log. Some writes outlast the time that a consent waits for them.
 const CONSENT_WRITE_TIME_MAX: Duration = Duration::from_millis(300);
@@ -49,6 +47,8 @@ pub(super) struct Process {
     pub(super) incarnation: u32,
     /// How often the node's address has changed.
     pub(super) moves: u32,
+    /// It has only the snapshot. The journal and the consent log are simulated.
+    pub(super) data_dir: Option<PathBuf>,
     /// Becomes `true` when the node is to shut down.
     pub(super) stop: watch::Receiver<bool>,
 }
@@ -66,11 +66,12 @@ impl Process {
         self.log_consents(node.core());
         add_editors(node.core());
         for group in &world.plan.groups {
-            let opened = self.open_group(node.core(), *group)?;
+            let opened = self.open_group(&node, *group)?;
             if world.plan.has_feed && group.backing != Backing::None {
                 tokio::spawn(opened.follow_feed(Arc::new(OriginClient { world: world.clone(), group: group.name })));
             }
         }
+        node.snapshots().restore_all(node.core());
         ports.open(&node);
         let serve = async {
             node.ready().await?;
@@ -114,6 +115,9 @@ impl Process {
         if world.plan.writes_behind() {
             builder = builder.journal(FakeJournal::mount(world, self.node));
         }
+        if let Some(dir) = &self.data_dir {
+            builder = builder.data_dir(dir);
+        }
         if world.tick_start().is_zero() {
             builder = builder.first_start();
         }
@@ -155,7 +159,7 @@ impl Process {
         })
     }
 
-    fn open_group(&self, node: &Node, group: GroupPlan) -> Result<Group, Error> {
+    fn open_group(&self, node: &larder::Node, group: GroupPlan) -> Result<Group, Error> {
         let has_copies = group.has_copies && matches!(group.backing, Backing::None);
         let config = GroupConfig {
             capacity_bytes: if group.has_copies { self.world.plan.capacity_bytes } else { CAPACITY_BYTES },
@@ -171,11 +175,16 @@ impl Process {
         };
         let origin = Arc::new(OriginClient { world: self.world.clone(), group: group.name });
         let writes = match group.backing {
-            Backing::None => return node.open_group(group.name, config, None),
+            Backing::None => OriginWrites::None,
             Backing::Through => OriginWrites::Through(origin.clone()),
             Backing::Behind => OriginWrites::Behind(origin.clone(), WRITE_DELAY),
         };
-        node.open_group_with(group.name, config, Some(origin), writes, None)
+        let has_origin = group.backing != Backing::None;
+        let loader = has_origin.then_some(origin as _);
+        let kept = (!has_origin).then(KeptGroup::default);
+        node.snapshots().open_group(node.core(), group.name, kept, |prepare| {
+            node.core().open_group_with(group.name, config, loader, writes, prepare)
+        })
     }
 
     fn member(&self, node: usize, moves: u32) -> Member {

@@ -2,6 +2,7 @@
 
 use std::{
     io,
+    path::{Path, PathBuf},
     sync::{Arc, atomic::Ordering::Relaxed},
     time::Duration,
 };
@@ -25,12 +26,15 @@ pub(crate) struct Scheduler {
     outside: Runtime,
     hosts: [Host; NODES_MAX],
     starts: u32,
+    /// Holds the data directories.
+    files: PathBuf,
 }
 
 #[derive(Default)]
 struct Host {
     should_run: bool,
     moves: u32,
+    lost_disks: u32,
     running: Option<RunningProcess>,
 }
 
@@ -44,10 +48,16 @@ struct RunningProcess {
 }
 
 impl Scheduler {
-    pub(crate) fn new(plan: Plan) -> io::Result<Self> {
+    pub(crate) fn new(plan: Plan, files: &Path) -> io::Result<Self> {
         let outside = paused_runtime()?;
         let hosts = std::array::from_fn(|node| Host { should_run: node < plan.nodes, ..Host::default() });
-        Ok(Self { world: World::new(plan, outside.handle().clone()), outside, hosts, starts: 0 })
+        Ok(Self {
+            world: World::new(plan, outside.handle().clone()),
+            outside,
+            hosts,
+            starts: 0,
+            files: files.to_owned(),
+        })
     }
 
     pub(crate) fn world(&self) -> Arc<World> {
@@ -95,6 +105,7 @@ impl Scheduler {
                 self.hosts[node].moves += u32::from(moves);
                 self.kill(node);
                 if !keeps_disk {
+                    self.hosts[node].lost_disks += 1;
                     self.world.lose_disk(node);
                 }
             }
@@ -150,7 +161,9 @@ impl Scheduler {
         let runtime = paused_runtime()?;
         let stop = watch::Sender::new(false);
         let (world, incarnation, moves) = (self.world(), self.starts, self.hosts[node].moves);
-        let process = Process { world, node, incarnation, moves, stop: stop.subscribe() };
+        let disk = format!("n{node}-{}", self.hosts[node].lost_disks);
+        let data_dir = world.plan.has_data_dirs.then(|| self.files.join(disk));
+        let process = Process { world, node, incarnation, moves, data_dir, stop: stop.subscribe() };
         let main = runtime.spawn(async move {
             if let Err(error) = Box::pin(process.run()).await {
                 panic!("n{node} failed to start: {error}");

@@ -104,13 +104,25 @@ impl Exceptions<'_> {
     /// Returns when failures may cost the key its value. "The new owner reports a loss from the failure of one, two or
     /// most nodes".
     pub(in crate::verdict) fn reported_losses(&self, key: &KeyHistory) -> Vec<Period> {
+        if self.world.plan.scenario == Scenario::CleanStop {
+            return Vec::new();
+        }
         [self.unprotected_failures(key), self.double_failures(key), self.lost_quorums(key), self.last_stops()].concat()
     }
 
-    /// "No value survives if all nodes stop, even gracefully."
+    /// "If all nodes stop, no value survives without a usable snapshot."
     fn last_stops(&self) -> Vec<Period> {
         let stops = self.stopped_runs().into_iter().map(|(_, run)| run.end..run.end + TICK);
-        stops.filter(|stop| self.running_throughout(&(stop.end..stop.end)) == 0).collect()
+        let signal_of = |stop: &Period| self.drains().find(|(_, drain)| drain.end == stop.start).map(|it| it.1.start);
+        let last_stops = stops.filter(|stop| self.do_all_stop(&(signal_of(stop).unwrap_or(stop.end)..stop.end)));
+        last_stops.filter(|stop| !self.has_usable_snapshot(stop.start)).collect()
+    }
+
+    /// "Without a snapshot, a graceful stop counts as a failure". Returns the failures that can cost values.
+    fn failures_without_snapshots(&self) -> Vec<NodeFailure> {
+        let mut failures = self.failures();
+        failures.retain(|it| !matches!(it.fault, Fault::Drain { .. }) || !self.has_usable_snapshot(it.period.start));
+        failures
     }
 
     /// Returns the parts of `loss` that a report accounts for. A report covers no value that was written after it. It
@@ -153,7 +165,7 @@ impl Exceptions<'_> {
     /// failed, and the others are still rebuilding the copies", "all other members are gone", or "the owner has given
     /// up on a node with the copy that hangs or is cut off, and is still filling the next copy".
     fn unprotected_failures(&self, key: &KeyHistory) -> Vec<Period> {
-        let failures = self.failures();
+        let failures = self.failures_without_snapshots();
         let is_unprotected = |failure: &&NodeFailure| {
             let at = failure.period.start;
             let is_reason = |other: &NodeFailure| {
@@ -186,7 +198,7 @@ impl Exceptions<'_> {
     /// apply if fewer than `min_members` nodes have been running since the owner failed".
     fn double_failures(&self, key: &KeyHistory) -> Vec<Period> {
         let has_quorum = self.world.plan.min_members > 1;
-        let mut failures = self.failures();
+        let mut failures = self.failures_without_snapshots();
         failures.retain(|it| self.is_given_up(it));
         let mut losses = Vec::new();
         for (index, first) in failures.iter().enumerate() {

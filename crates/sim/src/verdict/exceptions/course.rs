@@ -79,15 +79,19 @@ impl Exceptions<'_> {
 
     /// Returns how many nodes ran during all of `period`.
     pub(super) fn running_throughout(&self, period: &Period) -> usize {
+        self.nodes_running_throughout(period).len()
+    }
+
+    pub(super) fn nodes_running_throughout(&self, period: &Period) -> BTreeSet<usize> {
         let mut running = BTreeSet::new();
         for (at, event) in self.timeline.iter().take_while(|(at, _)| *at <= period.end) {
             match event {
-                Event::View { node, .. } if *at < period.start => drop(running.insert(node)),
+                Event::View { node, .. } if *at < period.start => drop(running.insert(*node)),
                 Event::Stopped { node } => drop(running.remove(node)),
                 _ => {}
             }
         }
-        running.len()
+        running
     }
 
     pub(super) fn stops_in(&self, period: &Period) -> usize {

@@ -63,7 +63,7 @@ impl NodeFailure {
 }
 
 impl Exceptions<'_> {
-    /// Returns the failures in the order of their starts. No simulated node saves a snapshot, so "a graceful stop counts
+    /// Returns the failures in the order of their starts. No snapshot has locks or replicas, so "a graceful stop counts
     /// as a failure only in a static list", or "if no other member is left when it begins."
     pub(super) fn failures(&self) -> Vec<NodeFailure> {
         let is_static = self.world.plan.discovery == Discovery::Static;

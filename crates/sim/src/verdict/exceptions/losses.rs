@@ -61,7 +61,7 @@ impl Exceptions<'_> {
 
     /// "Without an origin, a repeat keeps the values that were put after the first attempt", but it may remove the
     /// earlier ones at any time. Returns the first attempts of the invalidations whose outcome is unknown.
-    fn repeated_invalidations(key: &KeyHistory) -> impl Iterator<Item = Period> {
+    pub(super) fn repeated_invalidations(key: &KeyHistory) -> impl Iterator<Item = Period> {
         let open = key.open_invalidations.iter().map(|index| &key.operations[*index]);
         open.filter(|it| it.op == OpKind::Delete).map(Operation::period)
     }
@@ -77,19 +77,24 @@ impl Exceptions<'_> {
         losses
     }
 
-    /// A value is lost if "its owner fails, loses its quorum, or stops last". In a static list, a graceful stop
-    /// "counts as a failure".
+    /// A value is lost if "its owner fails, loses its quorum, or stops last without a usable snapshot". Without one, a
+    /// graceful stop in a static list "counts as a failure".
     fn lost_owners(&self, key: &KeyHistory) -> impl Iterator<Item = Period> {
         let is_static = self.world.plan.discovery == Discovery::Static;
         let mut has_successor = BTreeMap::new();
         let stops = self.timeline.iter().filter_map(move |&(at, ref event)| match *event {
+            Event::Stopped { node } if self.stops_last(key, node, at) => {
+                (!self.has_usable_snapshot(at)).then_some(at..at)
+            }
             Event::Began(Fault::Crash { node, .. }) | Event::Stopped { node }
                 if !self.recent_owners(key, &(at..at)).contains(&node) =>
             {
                 None
             }
             Event::Began(Fault::Crash { .. }) => Some(at..at),
-            Event::Stopped { node } if is_static || has_successor.get(&node) == Some(&false) => Some(at..at),
+            Event::Stopped { node } if is_static || has_successor.get(&node) == Some(&false) => {
+                (!self.has_usable_snapshot(at)).then_some(at..at)
+            }
             Event::View { node, ref members, .. } => {
                 has_successor.insert(node, members.iter().any(|it| it.0 != node && it.1 == MemberState::Serving));
                 None

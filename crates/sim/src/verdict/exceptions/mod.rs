@@ -12,6 +12,7 @@ mod locks;
 mod losses;
 mod outages;
 mod stale;
+mod stops;
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -19,7 +20,7 @@ use larder_core::MemberState;
 
 use crate::{
     check::{Allowances, OpKind, Operation, Outcome, Period},
-    plan::{Backing, Discovery, Fault, HARD_TIMEOUT, HOT_LEASE, RETRY_TIME},
+    plan::{Backing, Discovery, Fault, HARD_TIMEOUT, HOT_LEASE, RETRY_TIME, Scenario},
     workload::{History, KeyHistory, Usage},
     world::{Event, TICK, World},
 };
@@ -116,7 +117,14 @@ impl<'a> Exceptions<'a> {
 
     pub(super) fn allowances(&self, key: &KeyHistory) -> Allowances {
         let allowances = self.allowances_without_copies(key);
-        if key.group.has_copies && key.usage != Usage::Lock { self.with_copies(key, allowances) } else { allowances }
+        let has_copies = key.group.has_copies && key.usage != Usage::Lock;
+        let allowances = if has_copies { self.with_copies(key, allowances) } else { allowances };
+        if self.world.plan.scenario != Scenario::CleanStop || !self.is_saved(key) {
+            return allowances;
+        }
+        // A clean stop is no failure, in whatever order the nodes stop and start.
+        let losses = Self::repeated_invalidations(key).collect();
+        Allowances { losses, absences: Vec::new(), splits: Vec::new(), ..allowances }
     }
 
     /// These also apply to the fill tickets of a group with copies, because no holder confirms a ticket.

@@ -130,7 +130,26 @@ impl Exceptions<'_> {
                 || plan.min_members > 1 && had_no_spare_member(outage.start.saturating_sub(3 * TICK))
         };
         let failures = failures.iter().filter(concerns_key).map(|(_, outage)| outage.clone());
-        failures.chain(self.lacks_quorum().into_iter().map(until_over)).collect()
+        let lapses = self.downtimes().into_iter().chain(self.waits_for_witnesses(key));
+        failures.chain(lapses.map(until_over)).collect()
+    }
+
+    /// Saved values have to be confirmed. "Requests for the keys wait for those members", and "the cluster waits for a
+    /// member of a static list until it returns, and for any other for two minutes." Returns those waits, which follow
+    /// a stop of the cluster, or of the key's owner in a static list.
+    pub(in crate::verdict) fn waits_for_witnesses(&self, key: &KeyHistory) -> Vec<Period> {
+        if !self.is_saved(key) {
+            return Vec::new();
+        }
+        if self.world.plan.discovery == Discovery::Static {
+            let is_owners = |(fault, drain): &(Fault, Period)| {
+                fault.restarted_node().is_some_and(|node| self.owners_during(key, drain).contains(&node))
+            };
+            return self.drains().filter(is_owners).map(|(_, drain)| self.until_all_answer(drain)).collect();
+        }
+        let until_given_up =
+            |lapse: Period| lapse.start..self.until_all_answer(lapse.clone()).end.min(self.end_of_patience(lapse.end));
+        self.downtimes().into_iter().map(until_given_up).collect()
     }
 
     /// After a double failure, a write-behind group fails "for as long as two members are missing, or one that may not be
