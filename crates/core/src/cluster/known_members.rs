@@ -35,11 +35,11 @@ const HISTORY_MAX: usize = 2 * MEMBERS_MAX;
 #[derive(Default)]
 pub(crate) struct KnownMembers(Mutex<MemberRecords>);
 
-type MemberRecords = BTreeMap<Arc<str>, MemberRecord>;
+type MemberRecords = BTreeMap<Arc<str>, KnownMember>;
 
 /// Everything that this node remembers about one member. An empty record is removed.
 #[derive(Default)]
-struct MemberRecord {
+struct KnownMember {
     /// The member's entry in the last view that listed it.
     presence: Option<MemberPresence>,
     /// When this node sent it the past invalidations, before it was a member. New invalidations must wait for it to
@@ -117,7 +117,7 @@ pub(crate) enum ServingStatus {
     AlreadyServing,
 }
 
-impl MemberRecord {
+impl KnownMember {
     fn is_listed(&self) -> bool {
         self.presence.as_ref().is_some_and(|presence| presence.since.is_some())
     }
@@ -231,7 +231,7 @@ impl KnownMembers {
 
     /// Sets the takeover from `name` aside until it returns again, unless it has just done so.
     pub(crate) fn postpone_takeover(&self, name: &str) {
-        if let Some(MemberRecord { taken: Some(taken), presence, .. }) = self.0.lock().get_mut(name) {
+        if let Some(KnownMember { taken: Some(taken), presence, .. }) = self.0.lock().get_mut(name) {
             taken.has_returned = presence.as_ref().is_some_and(|seen| seen.since.is_some());
         }
     }
@@ -290,7 +290,7 @@ impl KnownMembers {
 
     /// Records that the draining member `name` has answered a claim.
     pub(crate) fn record_answer_in_drain(&self, name: &str) {
-        if let Some(MemberRecord { presence: Some(presence), .. }) = self.0.lock().get_mut(name) {
+        if let Some(KnownMember { presence: Some(presence), .. }) = self.0.lock().get_mut(name) {
             presence.has_answered_in_drain = true;
         }
     }
@@ -383,7 +383,7 @@ impl KnownMembers {
 
     /// Records that `name` has reported slots that this node holds too.
     pub(crate) fn record_overlap(&self, name: &str) {
-        if let Some(MemberRecord { last_return: Some(last_return), .. }) = self.0.lock().get_mut(name) {
+        if let Some(KnownMember { last_return: Some(last_return), .. }) = self.0.lock().get_mut(name) {
             last_return.has_served = Some(true);
         }
     }
@@ -404,7 +404,7 @@ impl KnownMembers {
 
     /// Returns the members that recently [reported](Self::record_held_slots) holding slots, each with those slots.
     pub(crate) fn reported_slots(&self, now: Moment) -> Vec<(Arc<str>, SlotSet)> {
-        let recent_report = |(name, record): (&Arc<str>, &MemberRecord)| {
+        let recent_report = |(name, record): (&Arc<str>, &KnownMember)| {
             let (reported_at, slots) = record.reported_slots.as_ref()?;
             (now.since(*reported_at) < REPORT_TTL).then(|| (name.clone(), slots.clone()))
         };
@@ -437,7 +437,7 @@ impl KnownMembers {
     }
 
     /// Clears a flag in all records, and returns the names for which it was set.
-    fn take_flagged_members(&self, flag: impl Fn(&mut MemberRecord) -> &mut bool) -> Vec<Arc<str>> {
+    fn take_flagged_members(&self, flag: impl Fn(&mut KnownMember) -> &mut bool) -> Vec<Arc<str>> {
         let mut names = Vec::new();
         update_all_members(&mut self.0.lock(), |name, record| {
             if take(flag(record)) {
@@ -449,7 +449,7 @@ impl KnownMembers {
 }
 
 /// Changes one record. Creates it if necessary, and removes it if it ends up empty.
-fn update(records: &mut MemberRecords, name: &Arc<str>, change: impl FnOnce(&mut MemberRecord)) {
+fn update(records: &mut MemberRecords, name: &Arc<str>, change: impl FnOnce(&mut KnownMember)) {
     let record = records.entry(name.clone()).or_default();
     change(record);
     if record.is_empty() {
@@ -458,7 +458,7 @@ fn update(records: &mut MemberRecords, name: &Arc<str>, change: impl FnOnce(&mut
 }
 
 /// Changes every record, and removes those that end up empty.
-fn update_all_members(records: &mut MemberRecords, mut change: impl FnMut(&Arc<str>, &mut MemberRecord)) {
+fn update_all_members(records: &mut MemberRecords, mut change: impl FnMut(&Arc<str>, &mut KnownMember)) {
     records.retain(|name, record| {
         change(name, record);
         !record.is_empty()

@@ -131,8 +131,6 @@ rules! {
     N4Takers,
     /// A saved second copy is not used if a member knows a later label.
     N4Labels,
-    /// A node fetches the marks of the members that confirm saved values.
-    N4Marks,
 }
 
 /// Returns whether a rule is enabled, which outside tests it always is.

@@ -18,7 +18,6 @@ use crate::{
     group::moves::page::TRANSFER_TIMEOUT,
     message::{EntryPage, InvalidationTarget, PageRequest, PendingInvalidation, ServiceReport, SourceId, call},
     placement::SlotSet,
-    support::{Rule, is_enabled},
     types::HybridTime,
 };
 
@@ -267,7 +266,7 @@ impl GroupSaving {
             return;
         }
         // Each member that has confirmed the values may be the only one with a mark that applies to them.
-        let peers = round.reports.0.iter().skip(1).map(|(peer, _)| peer).filter(|_| is_enabled(Rule::N4Marks));
+        let peers = round.reports.0.iter().skip(1).map(|(peer, _)| peer);
         let exchanged: Vec<bool> = fan_out(peers, |peer| self.marks.exchange_with(peer)).collect().await;
         if exchanged.contains(&false) {
             return;

@@ -5,6 +5,7 @@
 //! immediately are answered in the same poll. Requests that must wait run in separate tasks.
 
 mod backlog;
+mod body;
 mod closing;
 mod controls;
 mod get_batch;
@@ -20,20 +21,18 @@ use std::{
     mem,
     pin::Pin,
     sync::Arc,
-    task::{Context, Poll, ready},
+    task::{Context, Poll},
     time::Duration,
 };
 
 use bytes::Bytes;
 use futures_util::{FutureExt, Stream, future::BoxFuture};
-use http::HeaderMap;
-use hyper::body::{Body as HttpBody, Frame as Piece};
 use larder_core::{
     Error, ErrorKind, Key, NodeIdentity, PeerService, Version,
     peer::{Condition, PeerResponse, PeerWrite, ServeResult, WriteOp},
 };
 use tokio::{task::JoinSet, time::timeout_at};
-use tonic::{Code, Status, Streaming};
+use tonic::{Status, Streaming};
 
 pub(crate) use self::closing::Closing;
 pub use self::closing::UnfinishedWork;
@@ -567,28 +566,6 @@ enum ReadProgress {
     Paused,
     /// The peer closed the request stream.
     Closed,
-}
-
-impl HttpBody for Exchange {
-    type Data = Bytes;
-    type Error = Status;
-
-    /// Yields the response frames, followed by the gRPC status in the trailers.
-    fn poll_frame(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Piece<Bytes>, Status>>> {
-        let this = self.get_mut();
-        if this.is_finished {
-            return Poll::Ready(None);
-        }
-        let status = match ready!(this.poll_next(cx)) {
-            Some(Ok(piece)) => return Poll::Ready(Some(Ok(Piece::data(piece)))),
-            Some(Err(status)) => status,
-            None => Status::new(Code::Ok, ""),
-        };
-        this.is_finished = true;
-        let mut trailers = HeaderMap::new();
-        status.add_header(&mut trailers)?;
-        Poll::Ready(Some(Ok(Piece::trailers(trailers))))
-    }
 }
 
 fn overloaded() -> Error {
