@@ -114,8 +114,11 @@ impl Exceptions<'_> {
     fn last_stops(&self) -> Vec<Period> {
         let stops = self.stopped_runs().into_iter().map(|(_, run)| run.end..run.end + TICK);
         let signal_of = |stop: &Period| self.drains().find(|(_, drain)| drain.end == stop.start).map(|it| it.1.start);
-        let last_stops = stops.filter(|stop| self.do_all_stop(&(signal_of(stop).unwrap_or(stop.end)..stop.end)));
-        last_stops.filter(|stop| !self.has_usable_snapshot(stop.start)).collect()
+        let is_last = |stop: &Period| match self.world.plan.scenario {
+            Scenario::DisturbedStop => self.do_all_stop(&(signal_of(stop).unwrap_or(stop.end)..stop.end)),
+            _ => self.running_throughout(&(stop.end..stop.end)) == 0,
+        };
+        stops.filter(|stop| is_last(stop) && !self.has_usable_snapshot(stop.start)).collect()
     }
 
     /// "Without a snapshot, a graceful stop counts as a failure". Returns the failures that can cost values.

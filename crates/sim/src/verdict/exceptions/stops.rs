@@ -1,4 +1,4 @@
-//! What a stop of a node with a data directory depends on (N4). Nothing here excuses anything.
+//! What a stop of a node with a data directory depends on (N4).
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -10,7 +10,7 @@ use larder_core::MemberState;
 use super::{Exceptions, breaks_links, cuts_registry, until_recovered};
 use crate::{
     check::{Period, overlap},
-    plan::{ABSENT_MEMBER_WAIT, Backing, Discovery, Fault},
+    plan::{ABSENT_MEMBER_WAIT, Backing, Discovery, Fault, Scenario},
     workload::{KeyHistory, Usage},
     world::{Event, TICK},
 };
@@ -39,11 +39,13 @@ impl Exceptions<'_> {
             })
     }
 
-    /// Returns whether `node` stops at `time` as the key's last owner in a cluster that no longer serves. Its view may
+    /// Returns whether `node` stops at `time` as the key's last owner in a disturbed stop of the cluster. Its view may
     /// have given the key to no member long before, or to a dead one.
     pub(super) fn stops_last(&self, key: &KeyHistory, node: usize, time: Duration) -> bool {
         let last_change = self.owner_changes(key).into_iter().rfind(|(at, ..)| *at <= time);
-        last_change.is_some_and(|(_, owner, _)| owner == node) && self.downtimes().iter().any(|it| it.contains(&time))
+        self.world.plan.scenario == Scenario::DisturbedStop
+            && last_change.is_some_and(|(_, owner, _)| owner == node)
+            && self.downtimes().iter().any(|it| it.contains(&time))
     }
 
     /// Returns whether all nodes that ran at the start of `period` have stopped or are draining at its end.
