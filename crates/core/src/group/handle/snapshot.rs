@@ -49,13 +49,16 @@ impl FrozenGroup {
         let committing = parts.cache.loads().committing_keys(|_| true).into_iter().collect();
         let (view, now) = (parts.cluster.saved_view(), parts.cluster.identity().now());
         let held = parts.ownership.unclaimed().difference(&parts.moves.contents.freeze_withheld());
-        let own = held.difference(&parts.ownership.slots().purging(&held));
+        // A slot whose copy has yet to be found has no values here, and must not hide that copy.
+        let searching = parts.moves.contents.searching();
+        let own = held.difference(&parts.ownership.slots().purging(&held)).difference(&searching);
         let arriving = parts.cache.slots_in_use(&parts.moves.receiving(&own));
         if !arriving.is_empty() && !group.has_origin() {
             tracing::error!(group = %group.name(), slots = arriving.len(), "values that were still arriving are lost: raise the drain timeout");
         }
         let (_, unused) = parts.saving.unused_values();
-        let others = Slot::all().collect::<SlotSet>().difference(&own).difference(&unused);
+        let changed = parts.moves.contents.written_keys().iter().map(|key| parts.cache.slot_of(key)).collect();
+        let others = Slot::all().collect::<SlotSet>().difference(&SlotSet::union_of([&own, &unused, &changed]));
         let copies = group.copies().map(|copies| copies.freeze(&others, &view)).unwrap_or_default();
         let frozen = Self { group: group.clone(), committing, own, copies, view, has_loaded_values, now };
         group.feed().is_connected().is_none().then_some(frozen)

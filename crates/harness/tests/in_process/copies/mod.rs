@@ -68,7 +68,7 @@ fn is_fetch(call: &ControlCall) -> bool {
     matches!(call, ControlCall::Move { op: MoveOp::Fetch(_, PageRequest::Next { .. }), .. })
 }
 
-fn is_search(call: &ControlCall) -> bool {
+pub(crate) fn is_search(call: &ControlCall) -> bool {
     matches!(call, ControlCall::Backup { op: BackupOp::Find { .. }, .. })
 }
 

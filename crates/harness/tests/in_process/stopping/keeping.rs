@@ -142,6 +142,18 @@ async fn saved_copies_stand_in_for_a_node_that_has_crashed() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn copy_is_kept_by_a_node_that_stops_while_it_searches_for_later_ones() {
+    let mut cluster = filled(saving(3, Discovery::Gossip, 2)).await;
+    let _filters = [0, 1].map(|index| cluster.withhold(index, crate::copies::is_search));
+    cluster.power_off(2);
+    cluster.set_views(&[0, 1], &[0, 1]);
+    sleep(5 * SECOND).await;
+    stop_together(&cluster, &[0, 1]).await;
+    start(&mut cluster, &[0, 1]);
+    assert_nothing_is_lost(&cluster, &[0, 1], "the copies stand in").await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn saved_copies_stand_in_for_a_node_that_does_not_return_from_a_stop_of_all() {
     for (delay_ms, absent) in [(0, 0), (12, 1), (25, 2), (40, 1), (100, 0), (100, 2)] {
         let mut cluster = filled(saving(3, Discovery::Gossip, 2).latency(Duration::from_millis(10))).await;
