@@ -61,6 +61,9 @@ pub trait QueryFeed: Send + Sync + 'static {
     /// Subscribes to the commits from now on. Errors are shown to operators, so they must not contain secrets.
     fn subscribe(&self) -> BoxFuture<'_, Result<QuerySubscription, LoadError>>;
 
+    /// Says what a pending subscription is waiting for, if it has been held up.
+    fn obstacle(&self) -> Option<String>;
+
     /// Names the [server](QuerySubscription::server) whose changes are followed. The loader must not let a value from
     /// another one be cached.
     fn cache_only_from(&self, server: u64);

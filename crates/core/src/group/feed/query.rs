@@ -94,6 +94,10 @@ impl FollowedQuery {
         Ok(events)
     }
 
+    pub(super) fn obstacle(&self) -> Option<String> {
+        self.origin.query_feed()?.obstacle()
+    }
+
     /// Asks the feed to say without delay up to which time it is current.
     pub(super) fn hasten(&self) {
         self.hasten.lock().notify_one();

@@ -133,8 +133,10 @@ impl FeedState {
 
     /// Returns why this node can't follow the origin's change feed although it should.
     pub fn failure(&self) -> Option<String> {
-        let follower = self.follower().filter(|follower| *follower.phase.lock() == FeedPhase::Failed)?;
-        Some(follower.error.lock().clone())
+        let follower = self.follower()?;
+        let query = self.query.as_ref().filter(|_| follower.is_subscribing.load(Relaxed));
+        let error = || (*follower.phase.lock() == FeedPhase::Failed).then(|| follower.error.lock().clone());
+        query.and_then(FollowedQuery::obstacle).or_else(error)
     }
 
     /// Returns why the feed that this node listens to seems to miss changes.

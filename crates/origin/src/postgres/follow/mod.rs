@@ -124,6 +124,10 @@ impl QueryFeed for QueryFollower {
         })
     }
 
+    fn obstacle(&self) -> Option<String> {
+        self.feed.obstacle.get()
+    }
+
     fn cache_only_from(&self, server: u64) {
         self.loads.follow_session(server);
     }

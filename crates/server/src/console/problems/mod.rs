@@ -248,7 +248,7 @@ impl FindingKind {
                 "Check the application and `proxy.upstream`. Don't restart nodes or purge: they hold its pages."
             }
             Self::NotFollowed => {
-                "Cached values only cover an outage meanwhile. Do what the cause says. If none is given, finish the deploy, or end the database's oldest transaction."
+                "Cached values only cover an outage meanwhile. Do what the cause says. If none is given, finish the deploy, or check whether the database is overloaded."
             }
             Self::MissedChanges => {
                 "Changed rows stay cached until they expire. Repair the trigger, or use `follow` instead."

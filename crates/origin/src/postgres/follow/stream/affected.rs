@@ -45,7 +45,8 @@ impl Affected {
         *self = Self { changes: self.changes, is_everything: true, ..Self::default() };
     }
 
-    pub(super) fn add_truncation(&mut self, query: &AnalysedQuery, tables: &[u32]) {
+    /// Any row of these tables may have changed.
+    pub(super) fn add_tables(&mut self, query: &AnalysedQuery, tables: &[u32]) {
         if tables.iter().any(|table| query.tables.contains_key(table)) {
             self.changes += 1;
             self.add_everything();

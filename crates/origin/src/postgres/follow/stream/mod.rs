@@ -1,13 +1,15 @@
 //! [`DatabaseFeed`]: one stream of a database's changes, which all followed queries of a node share.
 //!
 //! A server has only a few replication slots, and decodes its whole WAL for each. The slot is temporary, so a node that
-//! has died retains no WAL. In return, no stream can be resumed.
+//! has died retains no WAL. In return, a stream that has failed can't be resumed.
 
 mod affected;
 mod old_rows;
+mod open_transactions;
 mod pgoutput;
 mod reader;
 mod row;
+mod slot;
 mod subscriber;
 mod visibility;
 mod wire;
@@ -23,6 +25,7 @@ use tokio_postgres::Client;
 
 use self::{
     reader::StreamReader,
+    slot::SlotObstacle,
     subscriber::{Events, Subscriber},
 };
 use super::{
@@ -50,6 +53,7 @@ pub(super) struct DatabaseFeed {
     /// Asks the stream to confirm without delay that it is current.
     pub(super) hasten: Arc<Notify>,
     pub(super) analysis_turns: Arc<AnalysisTurns>,
+    pub(super) obstacle: SlotObstacle,
     /// One for each URL of the feed's queries.
     pub(super) probes: SharedByKey<PostgresUrl, UrlProbe>,
     /// Leads to the task that runs the stream, until that ends. Each group has at most one subscriber in it.
@@ -107,6 +111,7 @@ impl Subscribers {
     /// Runs the stream until it fails or has no subscribers.
     async fn serve(mut self, servers: &PostgresServers) {
         let error = self.stream(servers).await.err();
+        self.feed.obstacle.clear();
         let error = error.unwrap_or(FollowError::StreamClosed);
         self.pending.close();
         while let Some(newcomer) = self.pending.recv().await {

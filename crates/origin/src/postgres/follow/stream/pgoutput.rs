@@ -1,13 +1,15 @@
-//! Decodes the messages of `pgoutput`, version 1. In that version, the server sends a transaction only after its commit.
+//! Decodes the messages of `pgoutput`, version 2. The server sends a large transaction in *blocks* while it is open, but
+//! the decoder yields every transaction in one piece, at its commit.
 //!
 //! A message has a whole row, which may be gigabytes long. It is therefore decoded as it arrives, and never held.
 
-use std::{collections::HashMap, io, sync::Arc};
+use std::{collections::HashMap, io, sync::Arc, vec};
 
 use aws_lc_rs::digest;
 use tokio::io::{AsyncBufRead, AsyncBufReadExt, AsyncReadExt};
 
 use super::{
+    open_transactions::OpenTransactions,
     row::{Cell, Row, RowChange, TEXT_LEN_MAX},
     wire::read_chunks,
 };
@@ -27,99 +29,163 @@ pub(super) enum Message {
     Truncate {
         tables: Vec<u32>,
     },
+    /// Rows of these tables have changed, but were not kept.
+    UnknownRows {
+        tables: Vec<u32>,
+    },
     /// The content of a `pg_logical_emit_message` with Larder's prefix.
     Emitted(Box<str>),
     /// It concerns no query.
     Other,
 }
 
-struct Column {
+pub(super) struct Column {
     name: Arc<str>,
     /// Whether it is part of the table's replica identity.
     is_identity: bool,
 }
 
+/// The columns of each table. The server describes a table before its first change, and again when they change.
+pub(super) type TableColumns = HashMap<u32, Vec<Column>>;
+
 #[derive(Default)]
 pub(super) struct Decoder {
-    /// The server describes a table before its first change, and again when its columns change.
-    tables: HashMap<u32, Vec<Column>>,
+    tables: TableColumns,
+    /// The top-level transaction that is being sent.
     transaction: u32,
     has_written: bool,
+    is_in_block: bool,
+    open: OpenTransactions,
+    committed: vec::IntoIter<Message>,
 }
 
 impl Decoder {
-    /// Reads one message, which is all of `data`. Of a row, it keeps only the columns in `needs`.
+    /// Reads one message, which is all of `data`. Of a row, it keeps only the columns in `needs`. Afterwards, call
+    /// [`next_committed`](Self::next_committed) until that returns `None`.
     pub(super) async fn decode(
         &mut self,
         data: &mut (impl AsyncBufRead + Unpin),
         needs: &Needs,
     ) -> io::Result<Message> {
         let kind = data.read_u8().await?;
-        self.has_written |= b"IUDT".contains(&kind);
-        let message = match kind {
+        let mut message = match kind {
+            b'B' | b'C' | b'S' | b'E' | b'c' | b'A' => self.read_boundary(kind, data).await?,
+            // The origin of a transaction, or a custom type.
+            b'O' | b'Y' => Message::Other,
+            _ => self.read_content(kind, data, needs).await?,
+        };
+        read_chunks(data, |_| {}).await?;
+        if self.is_in_block {
+            self.open.hold(self.transaction, std::mem::replace(&mut message, Message::Other));
+        }
+        Ok(message)
+    }
+
+    /// Returns the next message of a transaction that was sent in blocks, and whose commit has just been read.
+    pub(super) fn next_committed(&mut self) -> Option<Message> {
+        self.committed.next()
+    }
+
+    /// Reads the start or the end of a transaction or a block.
+    async fn read_boundary(&mut self, kind: u8, data: &mut (impl AsyncBufRead + Unpin)) -> io::Result<Message> {
+        self.is_in_block = kind == b'S';
+        match kind {
             b'B' => {
                 let _end_and_time = data.read_u128().await?;
                 self.transaction = data.read_u32().await?;
                 self.has_written = false;
-                Message::Begin
+                return Ok(Message::Begin);
             }
             b'C' => {
-                let _flags = data.read_u8().await?;
-                let _start = data.read_u64().await?;
-                Message::Commit { end: data.read_u64().await?, writer: self.has_written.then_some(self.transaction) }
+                let writer = self.has_written.then_some(self.transaction);
+                return Ok(Message::Commit { end: read_commit_end(data).await?, writer });
             }
+            b'S' => self.transaction = data.read_u32().await?,
+            b'A' => self.open.roll_back(data.read_u32().await?, data.read_u32().await?),
+            b'c' => {
+                let (tables, messages) = self.open.commit(data.read_u32().await?, read_commit_end(data).await?);
+                self.tables.extend(tables);
+                self.committed = messages.into_iter();
+            }
+            _ => {}
+        }
+        Ok(Message::Other)
+    }
+
+    async fn read_content(
+        &mut self,
+        kind: u8,
+        data: &mut (impl AsyncBufRead + Unpin),
+        needs: &Needs,
+    ) -> io::Result<Message> {
+        self.has_written |= b"IUDT".contains(&kind);
+        let tables = if self.is_in_block {
+            let _savepoint = data.read_u32().await?;
+            &mut self.open.get(self.transaction).tables
+        } else {
+            &mut self.tables
+        };
+        Ok(match kind {
             b'R' => {
-                self.tables.insert(data.read_u32().await?, read_columns(data).await?);
+                tables.insert(data.read_u32().await?, read_columns(data).await?);
                 Message::Other
             }
             b'I' | b'U' | b'D' => {
                 let table = data.read_u32().await?;
                 match needs.get(&table) {
-                    Some(needs) => Message::Row(self.read_change(kind, table, needs, data).await?),
+                    Some(needs) => {
+                        let columns = tables.get(&table).ok_or_else(malformed)?;
+                        let (old, new) = read_rows(kind, columns, needs, data).await?;
+                        let mut change = RowChange { transaction: self.transaction, table, old, new };
+                        change.copy_unchanged_cells();
+                        Message::Row(change)
+                    }
+                    // A query that joins before the commit may read the table.
+                    None if self.is_in_block => Message::UnknownRows { tables: vec![table] },
                     None => Message::Other,
                 }
             }
             b'T' => read_truncation(data).await?,
             b'M' => read_emitted(data).await?,
-            // The origin of a transaction, or a custom type.
-            b'O' | b'Y' => Message::Other,
             _ => return Err(malformed()),
-        };
-        read_chunks(data, |_| {}).await?;
-        Ok(message)
+        })
     }
+}
 
-    async fn read_change(
-        &self,
-        kind: u8,
-        table: u32,
-        needs: &TableNeeds,
-        data: &mut (impl AsyncBufRead + Unpin),
-    ) -> io::Result<RowChange> {
-        let columns = self.tables.get(&table).ok_or_else(malformed)?;
-        let only_identity = |mut row: Row| {
-            row.retain(|name| columns.iter().any(|column| column.is_identity && *column.name == *name));
-            row
-        };
-        let mut change = RowChange { transaction: self.transaction, table, old: None, new: None };
-        while !data.fill_buf().await?.is_empty() {
-            let tag = data.read_u8().await?;
-            let row = read_row(columns, needs, data).await?;
-            match tag {
-                b'O' => change.old = Some(row),
-                // The other columns are sent as NULL.
-                b'K' => change.old = Some(only_identity(row)),
-                b'N' => change.new = Some(row),
-                _ => return Err(malformed()),
-            }
+async fn read_commit_end(data: &mut (impl AsyncBufRead + Unpin)) -> io::Result<u64> {
+    let _flags = data.read_u8().await?;
+    let _start = data.read_u64().await?;
+    data.read_u64().await
+}
+
+/// Returns the old and the new row of a change.
+async fn read_rows(
+    kind: u8,
+    columns: &[Column],
+    needs: &TableNeeds,
+    data: &mut (impl AsyncBufRead + Unpin),
+) -> io::Result<(Option<Row>, Option<Row>)> {
+    let only_identity = |mut row: Row| {
+        row.retain(|name| columns.iter().any(|column| column.is_identity && *column.name == *name));
+        row
+    };
+    let (mut old, mut new) = (None, None);
+    while !data.fill_buf().await?.is_empty() {
+        let tag = data.read_u8().await?;
+        let row = read_row(columns, needs, data).await?;
+        match tag {
+            b'O' => old = Some(row),
+            // The other columns are sent as NULL.
+            b'K' => old = Some(only_identity(row)),
+            b'N' => new = Some(row),
+            _ => return Err(malformed()),
         }
-        if kind == b'U' && change.old.is_none() {
-            // The identity has stayed the same.
-            change.old = change.new.clone().map(only_identity);
-        }
-        change.copy_unchanged_cells();
-        Ok(change)
     }
+    if kind == b'U' && old.is_none() {
+        // The identity has stayed the same.
+        old = new.clone().map(only_identity);
+    }
+    Ok((old, new))
 }
 
 async fn read_columns(data: &mut (impl AsyncBufRead + Unpin)) -> io::Result<Vec<Column>> {
@@ -266,7 +332,9 @@ mod tests {
     fn fuzz_decoder_survives_any_message() {
         let mut decoder = Decoder::default();
         let needs = needs(&["k", "v"], &[]);
-        let corpus = [TABLE, b"U\0\0\0\x01K\0\x02t\0\0\0\x011nN\0\x02t\0\0\0\x012u", b"T\0\0\0\x01\0\0\0\0\x01"];
+        let update = b"U\0\0\0\x01K\0\x02t\0\0\0\x011nN\0\x02t\0\0\0\x012u";
+        let commit = b"c\0\0\0\x07\0................";
+        let corpus = [TABLE, update, b"T\0\0\0\x01\0\0\0\0\x01", b"S\0\0\0\x07\x01", b"A\0\0\0\x07\0\0\0\x08", commit];
         let cases = larder_core::testing::fuzz::cases(&corpus, 3_000);
         let results = Vec::from_iter(cases.map(|case| decode(&mut decoder, &case.bytes, &needs).is_ok()));
         assert!(results.contains(&true) && results.contains(&false));

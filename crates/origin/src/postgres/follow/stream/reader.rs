@@ -15,6 +15,7 @@ use super::{
     old_rows::OldRows,
     pgoutput::{Decoder, Message},
     row::RowChange,
+    slot::acquire_slot,
     subscriber::Subscriber,
     visibility::wait_until_visible,
     wire::{Replication, Streamed},
@@ -85,16 +86,13 @@ impl<'feed> StreamReader<'feed> {
         control.client().batch_execute(&format!("{BARRIER_SETTINGS}; {READ_SETTINGS}")).await?;
         let connecting = Replication::connect(&control.address, tls.clone(), &control.server);
         let mut replication = timeout(CONNECT_TIME_MAX, connecting).await.map_err(io::Error::from)??;
-        let slot = format!("larder_{}", control.server.process);
-        tokio::select! {
-            started = replication.start(&slot) => started?,
-            () = subscribers.wait_until_empty() => {
-                // While it waits for a transaction, the server does not notice that its client has gone.
-                let cancel = "SELECT pg_cancel_backend(active_pid) FROM pg_replication_slots WHERE slot_name = $1";
-                control.client().execute_typed(cancel, &[(&slot, Type::TEXT)]).await?;
-                return Err(FollowError::StreamClosed);
-            }
-        }
+        let feed = subscribers.feed.clone();
+        let slot = tokio::select! {
+            slot = acquire_slot(&mut replication, control, &feed.obstacle) => slot,
+            () = subscribers.wait_until_empty() => Err(FollowError::StreamClosed),
+        };
+        feed.obstacle.clear();
+        replication.start(&slot?).await?;
         Ok(Self {
             control,
             subscribers,
@@ -176,9 +174,6 @@ impl<'feed> StreamReader<'feed> {
         let as_of = Instant::now();
         let position = self.received;
         self.check_catalog().await?;
-        // Only positions from before that check are confirmed, so none can stand in for a synchronous standby's.
-        self.confirmed = position;
-        self.replication.confirm(position).await?;
         // A lookup may see a row that a later commit has moved, and so miss the keys that the row had before. That commit
         // covers them, so it is needed too, and its own lookups are shorter by one table.
         let depth = self.subscribers.active.iter().map(Subscriber::lookup_depth).max().unwrap_or(0);
@@ -192,7 +187,10 @@ impl<'feed> StreamReader<'feed> {
         for subscriber in &mut self.subscribers.active {
             subscriber.confirm(as_of).await;
         }
-        Ok(())
+        // This position is from before the check of the settings, so it can't stand in for a synchronous standby's. All
+        // commits before it are visible by now, so a listener that copies the slot need not know of them.
+        self.confirmed = position;
+        Ok(self.replication.confirm(position).await?)
     }
 
     async fn check_catalog(&mut self) -> Result<(), FollowError> {
@@ -259,6 +257,14 @@ impl<'feed> StreamReader<'feed> {
 
     async fn read_next(&mut self) -> Result<(), FollowError> {
         let message = timeout(SILENCE_MAX, self.read_message()).await.map_err(io::Error::from)??;
+        self.take_in(message).await;
+        while let Some(message) = self.decoder.next_committed() {
+            self.take_in(message).await;
+        }
+        Ok(())
+    }
+
+    async fn take_in(&mut self, message: Message) {
         match message {
             Message::Begin => self.is_in_transaction = true,
             Message::Commit { end, writer } => {
@@ -274,15 +280,21 @@ impl<'feed> StreamReader<'feed> {
                     self.apply_batch().await;
                 }
             }
-            Message::Truncate { tables } => {
-                for subscriber in &mut self.subscribers.active {
-                    subscriber.affected.add_truncation(&subscriber.query, &tables);
-                }
+            Message::Truncate { tables } => self.invalidate_tables(&tables),
+            Message::UnknownRows { tables } => {
+                self.apply_batch().await;
+                self.old_rows.forget(&tables);
+                self.invalidate_tables(&tables);
             }
             Message::Emitted(content) => drop(self.barrier.take_if(|barrier| *content == **barrier)),
             Message::Other => {}
         }
-        Ok(())
+    }
+
+    fn invalidate_tables(&mut self, tables: &[u32]) {
+        for subscriber in &mut self.subscribers.active {
+            subscriber.affected.add_tables(&subscriber.query, tables);
+        }
     }
 
     async fn read_message(&mut self) -> io::Result<Message> {

@@ -73,12 +73,29 @@ impl Replication {
         Ok(this)
     }
 
-    /// Streams the commits from now on. The server first waits for the transactions that have written something.
+    /// Runs a statement, and returns how many rows it has. The inner error is the server's, and leaves the session usable.
+    pub(super) async fn run(&mut self, statement: &str) -> io::Result<io::Result<usize>> {
+        self.send(|output| frontend::query(statement, output)).await?;
+        let mut rows = Ok(0);
+        loop {
+            let (tag, body) = match self.read_header().await {
+                Ok(header) => header,
+                // A fatal error says why the connection has ended.
+                Err(closed) => return Err(rows.err().unwrap_or(closed)),
+            };
+            let body = read_body(body).await?;
+            match tag {
+                b'D' => rows = rows.map(|rows| rows + 1),
+                b'E' => rows = Err(server_error(&body)),
+                b'Z' => return Ok(rows),
+                _ => {}
+            }
+        }
+    }
+
+    /// Streams the commits from the position of `slot` on.
     pub(super) async fn start(&mut self, slot: &str) -> io::Result<()> {
-        let create = format!("CREATE_REPLICATION_SLOT {slot} TEMPORARY LOGICAL pgoutput (SNAPSHOT 'nothing')");
-        self.send(|output| frontend::query(&create, output)).await?;
-        self.skip_to(b'Z').await?;
-        let options = "proto_version '1', publication_names 'larder', messages 'true'";
+        let options = "proto_version '2', streaming 'on', publication_names 'larder', messages 'true'";
         self.send(|output| frontend::query(&format!("START_REPLICATION SLOT {slot} LOGICAL 0/0 ({options})"), output))
             .await?;
         self.skip_to(b'W').await
@@ -209,15 +226,20 @@ pub(super) async fn read_chunks(
 }
 
 /// Fails for an error, and returns `None` for a notice or a changed setting.
-async fn read_reply(tag: u8, mut body: MessageBody<'_>) -> io::Result<Option<Bytes>> {
-    let mut reply = Vec::new();
-    (&mut body).take(REPLY_LEN_MAX).read_to_end(&mut reply).await?;
-    read_chunks(&mut body, |_| {}).await?;
+async fn read_reply(tag: u8, body: MessageBody<'_>) -> io::Result<Option<Bytes>> {
+    let reply = read_body(body).await?;
     match tag {
         b'E' => Err(server_error(&reply)),
         b'N' | b'S' => Ok(None),
         _ => Ok(Some(reply.into())),
     }
+}
+
+async fn read_body(mut body: MessageBody<'_>) -> io::Result<Vec<u8>> {
+    let mut reply = Vec::new();
+    (&mut body).take(REPLY_LEN_MAX).read_to_end(&mut reply).await?;
+    read_chunks(&mut body, |_| {}).await?;
+    Ok(reply)
 }
 
 /// Keeps the message and the hint of an error.

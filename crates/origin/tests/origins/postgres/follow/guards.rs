@@ -2,7 +2,7 @@
 
 use super::*;
 
-async fn set_standby_names(admin: &Admin, names: &str) {
+pub(super) async fn set_standby_names(admin: &Admin, names: &str) {
     admin.run(&format!("ALTER SYSTEM SET synchronous_standby_names = '{names}'"));
     admin.run("SELECT pg_reload_conf()");
     wait_for_row(admin, &format!("current_setting('synchronous_standby_names') names WHERE names = '{names}'")).await;
@@ -165,20 +165,6 @@ async fn stream_ends_if_an_invisible_commit_may_be_waiting_for_it() {
     set_standby_names(&admin, "*").await;
     let error = feed.sync().await.unwrap_err();
     assert!(error.contains("synchronous_standby_names"), "{error}");
-}
-
-#[tokio::test]
-#[ignore = "needs postgres"]
-async fn abandoned_subscription_frees_its_slot_while_a_transaction_is_open() {
-    let (server, admin) = start_with(SHOP);
-    let (origin, writer) = (origin(&server.url(), LIST), server.admin());
-    set_up(&admin, &origin).await;
-    writer.run("BEGIN; DELETE FROM prices");
-    tokio::select! {
-        _ = Feed::of(&origin) => panic!("the slot did not wait for the transaction"),
-        () = wait_for_row(&admin, "pg_replication_slots") => {}
-    }
-    poll_until(TIMEOUT, "the slot's end", async || count(&admin, "pg_stat_replication") == 0).await;
 }
 
 #[tokio::test]

@@ -2,9 +2,11 @@
 
 mod catalog;
 mod guards;
+mod large_transactions;
 mod moves;
 mod old_rows;
 mod setup;
+mod slots;
 
 use std::time::Duration;
 

@@ -89,6 +89,13 @@ impl<'feed> OldRows<'feed> {
         }
     }
 
+    /// Records that rows of these tables have changed without being remembered.
+    pub(super) fn forget(&mut self, tables: &[u32]) {
+        let changed = self.recent.iter_mut().filter(|(table, _)| tables.contains(table));
+        changed.for_each(|(_, recent)| *recent = RecentRows::new());
+        self.count_recent_size();
+    }
+
     /// Returns when the next step of a renewal is due, or `None` if no snapshot is needed.
     pub(super) fn renew_at(&self) -> Option<Instant> {
         (!self.recent.is_empty()).then_some(self.renew_at)
