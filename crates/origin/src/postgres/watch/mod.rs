@@ -104,7 +104,7 @@ const PUBLICATIONS: &str = "
         WHERE pnnspid IN (SELECT relnamespace FROM relation)";
 
 /// The parts of the catalog on which some queries depend in particular.
-#[derive(Default)]
+#[derive(Default, PartialEq, Eq, Hash)]
 pub(super) struct CatalogWatch {
     pub(super) relations: BTreeSet<u32>,
     /// The relations whose rows are values in the queries.

@@ -19,6 +19,7 @@ use std::{sync::Arc, time::Duration};
 use parking_lot::Mutex;
 use tokio::{
     sync::{Notify, mpsc},
+    task::JoinSet,
     time::{sleep, timeout},
 };
 use tokio_postgres::Client;
@@ -64,6 +65,9 @@ pub(super) struct DatabaseFeed {
 struct Subscribers {
     active: Vec<Subscriber>,
     pending: mpsc::UnboundedReceiver<Subscriber>,
+    /// Those whose queries are being analysed again after a migration, and those that are ready to rejoin.
+    analysing: JoinSet<Subscriber>,
+    analysed: Vec<Subscriber>,
     feed: Arc<DatabaseFeed>,
 }
 
@@ -83,7 +87,13 @@ impl DatabaseFeed {
         if let Some(first) = first {
             let (sender, receiver) = mpsc::unbounded_channel();
             *newcomers = Some(sender);
-            let subscribers = Subscribers { active: vec![first], pending: receiver, feed: self.clone() };
+            let subscribers = Subscribers {
+                active: vec![first],
+                pending: receiver,
+                analysing: JoinSet::new(),
+                analysed: Vec::new(),
+                feed: self.clone(),
+            };
             tokio::spawn(async move { subscribers.serve(&analyser.servers).await });
         }
         self.hasten.notify_one();
@@ -96,13 +106,34 @@ impl Subscribers {
     fn update(&mut self) -> bool {
         let len = self.active.len();
         self.active.extend(std::iter::from_fn(|| self.pending.try_recv().ok()));
+        self.active.append(&mut self.analysed);
         let has_newcomer = self.active.len() > len;
         self.active.retain(|subscriber| !subscriber.has_ended());
         has_newcomer || self.active.len() < len
     }
 
+    fn is_empty(&self) -> bool {
+        self.active.is_empty() && self.analysing.is_empty() && self.analysed.is_empty()
+    }
+
+    /// Takes the outdated subscribers out of the stream, until their queries have been analysed again. They
+    /// confirm nothing meanwhile, and the others need not wait.
+    fn analyse_again(&mut self, is_outdated: impl FnMut(&mut Subscriber) -> bool) {
+        for subscriber in self.active.extract_if(.., is_outdated) {
+            self.analysing.spawn(subscriber.analyse_again());
+        }
+    }
+
+    /// Waits until no analysis is left. Nothing is lost if this is cancelled.
+    async fn finish_analyses(&mut self) {
+        while let Some(analysed) = self.analysing.join_next().await {
+            // A subscriber that was dropped has ended its subscription.
+            self.analysed.extend(analysed.ok());
+        }
+    }
+
     async fn wait_until_empty(&mut self) {
-        while !self.active.is_empty() {
+        while !self.is_empty() {
             sleep(PING_INTERVAL / 4).await;
             self.update();
         }
@@ -117,7 +148,8 @@ impl Subscribers {
         while let Some(newcomer) = self.pending.recv().await {
             self.active.push(newcomer);
         }
-        for subscriber in &mut self.active {
+        self.analysing.abort_all();
+        for subscriber in self.active.iter_mut().chain(&mut self.analysed) {
             subscriber.end(error.clone()).await;
         }
     }

@@ -1,6 +1,10 @@
 //! [`StreamReader`]: reads a database's commits, reports them once they are visible, and confirms that it is current.
 
-use std::{io, time::Duration};
+use std::{
+    collections::{HashMap, HashSet},
+    io,
+    time::Duration,
+};
 
 use futures_util::{
     FutureExt, TryFutureExt,
@@ -124,7 +128,7 @@ impl<'feed> StreamReader<'feed> {
                 Step::Renew => self.take_successor().await?,
                 Step::Confirm => {
                     self.update_subscribers()?;
-                    if self.subscribers.active.is_empty() {
+                    if self.subscribers.is_empty() {
                         return Ok(self.replication.close().await?);
                     }
                     confirm_at = Instant::now() + CONFIRMATION_INTERVAL;
@@ -143,7 +147,8 @@ impl<'feed> StreamReader<'feed> {
     }
 
     async fn next_step(&mut self, confirm_at: Instant, report_at: Instant) -> io::Result<Step> {
-        let renew_at = self.old_rows.renew_at();
+        let (renew_at, feed) = (self.old_rows.renew_at(), self.subscribers.feed.clone());
+        let is_analysing = !self.subscribers.analysing.is_empty();
         let readable = async {
             // Meanwhile the changes gather in the socket, where they cost nothing.
             if Instant::now() < report_at {
@@ -155,7 +160,8 @@ impl<'feed> StreamReader<'feed> {
             biased;
             () = sleep_until(renew_at.unwrap_or(confirm_at)), if renew_at.is_some() => Ok(Step::Renew),
             () = sleep_until(confirm_at) => Ok(Step::Confirm),
-            () = self.subscribers.feed.hasten.notified() => Ok(Step::Confirm),
+            () = self.subscribers.finish_analyses(), if is_analysing => Ok(Step::Confirm),
+            () = feed.hasten.notified() => Ok(Step::Confirm),
             readable = readable => readable.map(|()| Step::Read),
         }
     }
@@ -201,19 +207,17 @@ impl<'feed> StreamReader<'feed> {
         if self.fingerprint.as_ref() == Some(&fingerprint) {
             return Ok(());
         }
-        self.fingerprint = Some(fingerprint);
-        let mut outdated = Vec::new();
-        for subscriber in &mut self.subscribers.active {
-            if self.fingerprinter.take(client, &subscriber.analysis.watch).await? != subscriber.analysis.fingerprint {
-                outdated.push(subscriber.analyse_again());
-                self.fingerprint = None;
-            }
+        let mut fingerprints = HashMap::new();
+        for watch in HashSet::<_>::from_iter(self.subscribers.active.iter().map(|it| it.analysis.watch.clone())) {
+            fingerprints.insert(watch.clone(), self.fingerprinter.take(client, &watch).await?);
         }
-        join_all(outdated).await;
+        let len = self.subscribers.active.len();
+        self.subscribers.analyse_again(|it| fingerprints.get(&it.analysis.watch) != Some(&it.analysis.fingerprint));
+        self.fingerprint = (self.subscribers.active.len() == len).then_some(fingerprint);
         self.needs = merge_needs(self.subscribers.active.iter().map(|subscriber| &subscriber.query.needs));
         self.old_rows.track(&self.needs);
         // The held snapshot and the remembered rows may be from before a migration. Their successor takes over at the next
-        // barrier, and until then an outdated query invalidates everything, and a new one has nothing to invalidate.
+        // barrier, and until then a query that rejoins invalidates everything, and a new one has nothing to invalidate.
         self.take_successor().await
     }
 

@@ -18,7 +18,7 @@ use crate::{
 /// The stream waits for a subscriber that has this many events unread.
 const QUEUED_EVENTS_MAX: usize = 64;
 
-/// How long the other subscribers wait while a query is analysed again. If that takes longer, it has to subscribe anew.
+/// How long a query may take to be analysed again, while its group serves on. After that, it has to subscribe anew.
 const REANALYSIS_TIME_MAX: Duration = Duration::from_millis(1_500);
 
 pub(in crate::postgres::follow) type Events = mpsc::Receiver<Result<FeedEvent, FollowError>>;
@@ -103,8 +103,8 @@ impl Subscriber {
         }
     }
 
-    /// Adapts to a changed catalog, or ends the subscription.
-    pub(super) async fn analyse_again(&mut self) {
+    /// Adapts to a changed catalog, or ends the subscription. Its next report covers all changes that it misses meanwhile.
+    pub(super) async fn analyse_again(mut self) -> Self {
         let analysis = self.analyser.analyse(REANALYSIS_TIME_MAX).await;
         let analysis =
             analysis.and_then(|it| if it.session == self.analysis.session { Ok(it) } else { Err(FollowError::Moved) });
@@ -118,5 +118,6 @@ impl Subscriber {
                 self.end(error).await;
             }
         }
+        self
     }
 }

@@ -1,5 +1,7 @@
 //! Tests that a change of the catalog invalidates the queries that may depend on it.
 
+use futures_util::future::try_join_all;
+
 use super::*;
 
 #[tokio::test]
@@ -125,4 +127,23 @@ async fn only_known_versions_are_followed_and_any_other_is_named() {
             assert_eq!(result, if is_known { Ok(()) } else { Err(expected) });
         }
     }
+}
+
+#[tokio::test]
+#[ignore = "needs postgres"]
+async fn other_queries_do_not_wait_for_the_analyses_after_a_migration() {
+    let (server, admin) = start_with(SHOP);
+    let origins = Vec::from_iter(
+        (0..20).map(|number| origin(&server.url(), &format!("SELECT name, {number} FROM products WHERE id = $1"))),
+    );
+    set_up(&admin, &origins[0]).await;
+    let mut other = Feed::after_set_up(&admin, &origin(&server.url(), "SELECT id FROM others WHERE id = $1")).await;
+    let _migrated = try_join_all(origins.iter().map(Feed::of)).await.unwrap();
+    let migration = server.admin();
+    migration.run("BEGIN; ALTER TABLE products ADD age int; COMMIT AND CHAIN; LOCK products");
+    let analysis = "pg_stat_activity WHERE wait_event_type = 'Lock'";
+    wait_for_row(&admin, analysis).await;
+    admin.run("INSERT INTO others VALUES (1)");
+    assert_eq!(other.sync().await.unwrap(), "1");
+    wait_for_row(&admin, analysis).await;
 }
