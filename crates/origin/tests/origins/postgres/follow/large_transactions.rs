@@ -51,6 +51,10 @@ async fn rows_that_were_rolled_back_are_not_taken_for_old_rows() {
     assert_eq!(feed.sync().await.unwrap(), "");
     writer.run("ROLLBACK TO s; UPDATE notes SET owner = 4 WHERE id = 1; COMMIT");
     assert_eq!(feed.sync().await.unwrap(), "all");
+    // The held snapshot may still have this owner.
+    writer.run("UPDATE notes SET owner = 1 WHERE id = 1");
+    let invalidated = feed.sync().await.unwrap();
+    assert!(["all", "1 4"].contains(&&*invalidated), "{invalidated:?}");
 
     writer.run(&format!("BEGIN; SAVEPOINT s; {IMPORT}"));
     assert_eq!(feed.sync().await.unwrap(), "");

@@ -33,12 +33,16 @@ async fn successor_does_not_wait_for_an_open_transaction_and_reports_it() {
 #[ignore = "needs postgres"]
 async fn slot_is_not_confirmed_beyond_a_commit_that_is_still_invisible() {
     let (server, admin) = start_with(SHOP);
-    let _predecessor = Feed::after_set_up(&admin, &origin_elsewhere(&server)).await;
+    let successor = origin_elsewhere(&server);
+    set_up(&admin, &successor).await;
+    let other_query = origin(&server.url(), "SELECT id FROM others WHERE id = $1");
+    let mut predecessor = Feed::after_set_up(&admin, &other_query).await;
     set_standby_names(&admin, "absent").await;
     let writer = connect(&server.url()).await;
     tokio::spawn(async move { while writer.batch_execute("UPDATE products SET name = name || '!'").await.is_ok() {} });
     wait_for_row(&admin, "pg_stat_activity WHERE wait_event = 'SyncRep'").await;
-    let successor = origin_elsewhere(&server);
+    wait_for_row(&admin, "pg_stat_replication WHERE sent_lsn >= pg_current_wal_flush_lsn()").await;
+    assert!(timeout(Duration::from_millis(500), predecessor.sync()).await.is_err());
     let mut subscribed = pin!(Feed::of(&successor));
     let is_early = timeout(Duration::from_secs(2), &mut subscribed).await.is_ok();
     assert!(!is_early, "a load could cache the rows from before that commit");
