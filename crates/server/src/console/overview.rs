@@ -104,7 +104,7 @@ impl Overview<'_> {
         problems::list(findings.filter_map(|(node, finding)| {
             let (group, mut finding) = (finding.topic.group.as_deref(), finding.clone());
             let is_covered = self.caller.covers(group.unwrap_or_default().as_bytes());
-            let is_hidden = !is_admin || !is_covered || is_masked && group.is_some();
+            let is_hidden = !is_admin || !is_covered || is_masked && finding.topic.may_quote_key();
             finding.detail.take_if(|_| is_hidden && finding.topic.has_private_detail());
             (is_covered || group.is_none()).then_some((node, finding))
         }))

@@ -71,10 +71,12 @@ pub(in crate::console) struct NodeChecks {
 impl NodeChecks {
     /// Returns the current findings, the gravest first.
     pub(in crate::console) fn findings(&self) -> impl Iterator<Item = &Finding> {
-        use FindingKind::{ChangeFeed, Member, NotFollowed, NotReady, Recovery, Registry};
+        use FindingKind::{ChangeFeed, Listener, Member, NotFollowed, NotReady, Recovery, Registry};
         self.findings.values().filter_map(|(found_at, finding)| {
-            let may_settle =
-                matches!(finding.topic.kind, Registry | Recovery | Member | NotReady | NotFollowed | ChangeFeed);
+            let may_settle = matches!(
+                finding.topic.kind,
+                Registry | Recovery | Member | NotReady | NotFollowed | ChangeFeed | Listener
+            );
             let delay = match finding.topic.kind {
                 FindingKind::Copies if finding.detail.is_some() => Some(HOLDERLESS_TIME),
                 FindingKind::Copies => Some(COPYING_TIME),
@@ -396,10 +398,11 @@ impl NodeCheck<'_> {
     }
 
     fn feed(&mut self, group: &Group) {
-        if group.feed().following().is_some_and(|following| !following.is_followed) {
-            self.found(FindingKind::NotFollowed.of_group(group), 1, group.feed().failure());
-        } else if let Some(error) = group.feed().failure() {
-            self.found(FindingKind::ChangeFeed.of_group(group), 1, Some(error));
+        match (group.feed().following().map(|following| following.is_followed), group.feed().failure()) {
+            (Some(false), cause) => self.found(FindingKind::NotFollowed.of_group(group), 1, cause),
+            (Some(true), cause @ Some(_)) => self.found(FindingKind::Listener.of_group(group), 1, cause),
+            (None, cause @ Some(_)) => self.found(FindingKind::ChangeFeed.of_group(group), 1, cause),
+            (_, None) => {}
         }
         if let Some(cause) = group.feed().blind_spot() {
             self.found(FindingKind::MissedChanges.of_group(group), 1, Some(cause));

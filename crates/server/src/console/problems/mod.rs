@@ -46,6 +46,7 @@ pub(super) enum FindingKind {
     NotFollowed,
     ChangeFeed,
     MissedChanges,
+    Listener,
     Invalidations,
     Gets,
     Writes,
@@ -76,7 +77,7 @@ impl FindingKind {
     /// Each kind with its label in the metrics and its alert. A doubtful setting is no reason for an alert, nor is
     /// a wait that ends by itself. A purge fails because of a setting, and an invalidation waits for a member that has its
     /// own alert. etcd and Consul have their own alerts.
-    const KNOWN: [(Self, &str, &str); 41] = [
+    const KNOWN: [(Self, &str, &str); 42] = [
         (Self::Clock, "clock", ""),
         (Self::Registry, "registry", ""),
         (Self::EtcdQuota, "etcd_quota", ""),
@@ -99,6 +100,7 @@ impl FindingKind {
         (Self::NotFollowed, "not_followed", "LarderQueryNotFollowed"),
         (Self::ChangeFeed, "change_feed", "LarderChangeFeedDown"),
         (Self::MissedChanges, "missed_changes", ""),
+        (Self::Listener, "listener", ""),
         (Self::Invalidations, "invalidations", ""),
         (Self::Gets, "gets", "LarderRequestsFailing"),
         (Self::Writes, "writes", "LarderRequestsFailing"),
@@ -142,6 +144,9 @@ impl FindingKind {
         }
         if self == Self::UpdatesRefused {
             return format!("{MANUAL}/operating/postgresql.md#publishing-the-tables");
+        }
+        if self == Self::Listener {
+            return format!("{MANUAL}/operating/postgresql.md#slots-connections-and-messages");
         }
         if self == Self::RowsHidden {
             return format!("{MANUAL}/origins/sql.md#following-a-query");
@@ -253,6 +258,7 @@ impl FindingKind {
             Self::MissedChanges => {
                 "Changed rows stay cached until they expire. Repair the trigger, or use `follow` instead."
             }
+            Self::Listener => "Do what the cause says. If the only listener crashes, the group is emptied.",
             Self::ChangeFeed => {
                 "Check the origin and its permissions. While the feed is down, stale values stay cached until they expire."
             }
@@ -320,6 +326,13 @@ impl FindingTopic {
         use FindingKind::{Certificate, Clock, Copies, Crash, Locks, Member, Recovery, Silence};
         !matches!(self.kind, Clock | Recovery | Member | Crash | Silence | Copies | Locks | Certificate)
     }
+
+    /// Returns whether a private detail may quote a key.
+    pub(super) const fn may_quote_key(&self) -> bool {
+        use FindingKind::{AwaitedSlots, Listener, NotFollowed, RowsHidden, UpdatesRefused};
+        self.group.is_some()
+            && !matches!(self.kind, AwaitedSlots | UpdatesRefused | RowsHidden | NotFollowed | Listener)
+    }
 }
 
 /// A problem as one node sees it.
@@ -383,6 +396,7 @@ impl Finding {
                 format!("The query of {name} is not followed, so every get asks the database")
             }
             FindingKind::MissedChanges => format!("The change feed of {name} seems to miss changes"),
+            FindingKind::Listener => format!("A node can't listen to the changes of {name}, which is still followed"),
             FindingKind::ChangeFeed => format!("The change feed of {name} is down"),
             FindingKind::Gets => format!("{} of {name} failed", counted("get")),
             FindingKind::Writes if self.is_group_full => {

@@ -176,7 +176,8 @@ async fn refused_updates_and_hidden_rows_are_problems_until_they_are_cured() {
     admin.run("CREATE ROLE reader LOGIN REPLICATION; GRANT SELECT ON t TO reader");
     let group = group(&server.url().replace("user=larder", "user=reader"), "", SELECT);
     set_up(&admin, &group).await;
-    let node = Daemon::start(&format!("{FREE_PORTS}{group}")).await;
+    // These causes have no key in them.
+    let node = Daemon::start(&format!("{FREE_PORTS}[console]\nmask_keys = true\n{group}")).await;
     admin.run(
         "ALTER TABLE t REPLICA IDENTITY FULL, ENABLE ROW LEVEL SECURITY; CREATE PUBLICATION other FOR TABLE t (id)",
     );
@@ -184,6 +185,34 @@ async fn refused_updates_and_hidden_rows_are_problems_until_they_are_cured() {
     assert_says(&named(&node, "rows_hidden").await, "detail", "public.t");
     admin.run("ALTER TABLE t REPLICA IDENTITY DEFAULT; CREATE POLICY open ON t USING (true)");
     all_gone(&node, "the cure").await;
+    admin.run("ALTER PUBLICATION larder DROP TABLE t");
+    assert_says(&named(&node, "not_followed").await, "detail", "public.t is not published");
+}
+
+#[tokio::test]
+#[ignore = "needs postgres"]
+async fn problems_say_what_a_listener_lacks_for_its_slot() {
+    let server = PostgresServer::start_logical();
+    let (admin, writer) = (server.admin(), server.admin());
+    create_table(&admin);
+    let group = group(&server.url(), "", SELECT);
+    set_up(&admin, &group).await;
+    writer.run("BEGIN; DELETE FROM t");
+    let node = Daemon::start(&format!("{FREE_PORTS}{group}")).await;
+    assert_says(&named(&node, "not_followed").await, "detail", "the transaction in process");
+    node.stop_within(PATIENCE).await;
+    let slots = || admin.run_with("SELECT $1::int FROM pg_replication_slots", vec![Box::new(1)]);
+    poll_until(PATIENCE, "the end of the waiting slot", async || slots() == 0).await;
+    writer.run("ROLLBACK");
+
+    admin.run(
+        "SELECT pg_create_physical_replication_slot('standby' || number)
+        FROM generate_series(2, current_setting('max_replication_slots')::int) number",
+    );
+    let cluster = Cluster::start(TransportKind::Grpc, 2, &group).await;
+    let problem = named(cluster.iter().next().unwrap(), "listener").await;
+    assert_says(&problem, "summary", "still followed");
+    assert_says(&problem, "detail", "max_replication_slots");
 }
 
 #[tokio::test]
