@@ -32,6 +32,7 @@ use futures_util::StreamExt;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::time::{Instant, timeout};
 
+pub(crate) use self::takers::SPLIT_TIME_MAX;
 pub(crate) use self::{
     calls::{Backoff, CallFailure, CallResult, fan_out},
     consent_log::ConsentLog,

@@ -22,7 +22,7 @@ use crate::{
 const TAKERS_MAX: usize = 1_024;
 
 /// Without a quorum, for how long a member that fell silent is expected to be serving on its own side of a split.
-const SPLIT_TIME_MAX: Duration = Duration::from_secs(600);
+pub(crate) const SPLIT_TIME_MAX: Duration = Duration::from_secs(600);
 
 #[derive(Default)]
 pub(super) struct TakerLog {

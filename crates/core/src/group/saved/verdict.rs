@@ -3,7 +3,7 @@
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use crate::{
-    cluster::QUORUM_TTL,
+    cluster::{QUORUM_TTL, SPLIT_TIME_MAX},
     group::moves::contents::take_from,
     message::{GroupRecord, SavedSlots, SavedView, ServiceReport, Taker},
     placement::SlotSet,
@@ -146,13 +146,15 @@ impl MemberReports {
     }
 }
 
-/// Returns the slots that the node of `record` has saved, if it ran beside the keeper of `saved` as a member of its view.
-/// Without a quorum, both may have served such a slot until they stopped, and each lacks the other's deletes.
+/// Returns the slots that the node of `record` has saved, if it ran beside the keeper of `saved`, and was in its view
+/// or stopped at about the same time. Without a quorum, both may have served such a slot until they stopped, and each lacks
+/// the other's deletes.
 fn rival_slots(record: &GroupRecord, kept_in: &GroupRecord, saved: &SavedSlots) -> SlotSet {
     let keeper_started_at = kept_in.run_at(saved.view.at).map(|run| run.started_at).unwrap_or_default();
+    let recently = HybridTime::before(saved.view.at.wall_ms(), SPLIT_TIME_MAX);
     let is_rival = |other: &&SavedSlots| {
         let was_member = record.name_at(other.view.at).is_some_and(|name| saved.view.members.contains(name));
-        saved.view.min_members == 1 && was_member && other.view.at >= keeper_started_at
+        saved.view.min_members == 1 && other.view.at >= keeper_started_at && (was_member || other.view.at > recently)
     };
     SlotSet::union_of(record.saved.iter().filter(is_rival).map(|other| &other.slots))
 }

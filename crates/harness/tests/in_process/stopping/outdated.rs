@@ -191,3 +191,19 @@ async fn owner_that_was_cut_off_begins_no_copy_on_a_member_that_has_restarted() 
     start_among(&mut cluster, &[0], &[0, 1, 2, 3]);
     assert_eq!(missing_keys(&cluster, 0).await, [key]);
 }
+
+#[tokio::test(start_paused = true)]
+async fn side_of_a_split_that_stops_last_restores_nothing_although_it_does_not_list_the_other() {
+    let mut cluster = filled(saving(2, Discovery::Gossip, 1).without_quorum()).await;
+    let key = cluster.key_owned_by(1);
+    cluster.form_side(&[0]);
+    cluster.form_side(&[1]);
+    sleep(700 * SECOND).await;
+    cluster.delete(0, &key).await.unwrap();
+    cluster.shut_down(0).await;
+    sleep(SECOND).await;
+    cluster.shut_down(1).await;
+    cluster.connect(&[0, 1]);
+    start(&mut cluster, &[0, 1]);
+    assert!(missing_keys(&cluster, 0).await.contains(&key));
+}
