@@ -119,10 +119,7 @@ impl DataDir {
             _ if node.data_dir.is_none() && needs_others => "every member needs a node.data_dir",
             _ => return Ok(()),
         };
-        for dir in self.path.iter().chain(&self.unused) {
-            if !dir.join(SNAPSHOT_NAME).exists() || !Snapshots::has_single_node_values(dir, SystemClock.wall_ms()) {
-                continue;
-            }
+        for dir in self.path.iter().chain(&self.unused).filter(|dir| has_single_node_values(dir)) {
             if !config.drops_unused_values {
                 return Err(Failure::failed(format!(
                     "this node has saved values in {} as a single node. To take them into the cluster, {remedy}. To \
@@ -138,16 +135,8 @@ impl DataDir {
     /// Keeps every later run from loading what the node has saved in a directory that this run does not use.
     /// `node.data_dir` gets those values first.
     pub(super) fn void_unused_snapshots(&self, config: &Settings) -> Result<(), Failure> {
+        self.void_overtaken_snapshot(config)?;
         for dir in &self.unused {
-            // Each run with `node.data_dir` clears the default directory, so any files there are from a later run.
-            if let Some(path) = &self.path
-                && config.cluster.discovery == DiscoveryKind::None
-                && has_run_files(dir)
-                && has_run_files(path)
-            {
-                tracing::warn!(dir = %path.display(), "dropping the saved values, because the node has run without them");
-                void_or_fail(path)?;
-            }
             match self.path.as_deref().filter(|path| !has_run_files(path)) {
                 _ if !dir.join(SNAPSHOT_NAME).exists() => {}
                 Some(path) => copy_snapshot(dir, path).map_err(|error| {
@@ -162,6 +151,31 @@ impl DataDir {
         }
         Ok(())
     }
+
+    /// Each run with `node.data_dir` clears the default directory, so a marker there is from a later run.
+    fn void_overtaken_snapshot(&self, config: &Settings) -> Result<(), Failure> {
+        let (Some(path), Some(default)) = (&self.path, self.unused.first()) else { return Ok(()) };
+        let marker = default.join(MARKER_NAME);
+        if !marker.exists() || !has_run_files(path) {
+            return Ok(());
+        }
+        // The same name may stand for a member's consent log.
+        if config.cluster.discovery == DiscoveryKind::None || has_single_node_values(path) {
+            tracing::warn!(dir = %path.display(), "dropping the saved values, because the node has run without them");
+            void_or_fail(path)?;
+        }
+        if default.join(SNAPSHOT_NAME).exists() {
+            return Ok(());
+        }
+        // If it stayed, every later start would drop the values.
+        fs::remove_file(&marker).map_err(|error| {
+            Failure::failed(format!("can't remove {}: make its directory writable: {error}", marker.display()))
+        })
+    }
+}
+
+fn has_single_node_values(dir: &Path) -> bool {
+    dir.join(SNAPSHOT_NAME).exists() && Snapshots::has_single_node_values(dir, SystemClock.wall_ms())
 }
 
 fn has_run_files(dir: &Path) -> bool {

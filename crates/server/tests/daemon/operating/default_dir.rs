@@ -128,6 +128,17 @@ async fn values_move_to_a_new_data_dir() {
 }
 
 #[tokio::test]
+async fn first_member_takes_along_the_values_of_the_last_run_and_not_those_in_its_data_dir() {
+    let home = Home::new();
+    let (port, data_dir) = (home.fixed_port(), format!("node.data_dir={}", home.dir.path().join("data").display()));
+    put_and_stop(home.start("a.toml", &[&port, "node.name=x", &data_dir]).await, "old").await;
+    put_and_stop(home.start("a.toml", &[&port, "node.name=x"]).await, "new").await;
+    let members = format!("cluster.members=['x={}']", home.peer.address());
+    let node = home.start("a.toml", &[&port, "node.name=x", &data_dir, "cluster.discovery=static", &members]).await;
+    assert_eq!(node.send(get_key("k")).await.text(), "new");
+}
+
+#[tokio::test]
 async fn start_in_a_cluster_that_cannot_take_the_values_along_fails_until_they_are_dropped() {
     let home = Home::new();
     let data_dir = format!("node.data_dir={}", home.dir.path().join("data").display());
