@@ -14,7 +14,13 @@ mod subscriber;
 mod visibility;
 mod wire;
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
+    time::Duration,
+};
 
 use parking_lot::Mutex;
 use tokio::{
@@ -55,6 +61,9 @@ pub(super) struct DatabaseFeed {
     pub(super) hasten: Arc<Notify>,
     pub(super) analysis_turns: Arc<AnalysisTurns>,
     pub(super) obstacle: SlotObstacle,
+    /// Whether the last stream has failed on a copied slot, before it was current. That slot may be stuck at WAL which
+    /// can't be decoded, and the listeners must not keep it alive by copying it from each other.
+    has_copy_failed: AtomicBool,
     /// One for each URL of the feed's queries.
     pub(super) probes: SharedByKey<PostgresUrl, UrlProbe>,
     /// Leads to the task that runs the stream, until that ends. Each group has at most one subscriber in it.
@@ -68,6 +77,8 @@ struct Subscribers {
     /// Those whose queries are being analysed again after a migration, and those that are ready to rejoin.
     analysing: JoinSet<Subscriber>,
     analysed: Vec<Subscriber>,
+    /// Whether the stream has a copied slot, and has not been current yet.
+    is_copy_unproven: bool,
     feed: Arc<DatabaseFeed>,
 }
 
@@ -92,6 +103,7 @@ impl DatabaseFeed {
                 pending: receiver,
                 analysing: JoinSet::new(),
                 analysed: Vec::new(),
+                is_copy_unproven: false,
                 feed: self.clone(),
             };
             tokio::spawn(async move { subscribers.serve(&analyser.servers).await });
@@ -107,6 +119,7 @@ impl Subscribers {
         let len = self.active.len();
         self.active.extend(std::iter::from_fn(|| self.pending.try_recv().ok()));
         self.active.append(&mut self.analysed);
+        self.active.extend(std::iter::from_fn(|| self.analysing.try_join_next()).flatten());
         let has_newcomer = self.active.len() > len;
         self.active.retain(|subscriber| !subscriber.has_ended());
         has_newcomer || self.active.len() < len
@@ -143,6 +156,7 @@ impl Subscribers {
     async fn serve(mut self, servers: &PostgresServers) {
         let error = self.stream(servers).await.err();
         self.feed.obstacle.clear();
+        self.feed.has_copy_failed.store(error.is_some() && self.is_copy_unproven, Relaxed);
         let error = error.unwrap_or(FollowError::StreamClosed);
         self.pending.close();
         while let Some(newcomer) = self.pending.recv().await {

@@ -59,12 +59,10 @@ impl OpenTransactions {
 
     /// Handles the rollback of the `part`, which is the transaction itself or one of its savepoints.
     pub(super) fn roll_back(&mut self, id: u32, part: u32) {
-        // A row that was rolled back must not be remembered as the old row of a later change.
-        let transaction = self.transactions.entry(id).or_default();
-        self.size -= transaction.drop_rows();
-        transaction.tables.clear();
-        if part == id {
-            self.transactions.remove(&id);
+        if part != id {
+            self.get(id).tables.clear();
+        } else if let Some(transaction) = self.transactions.remove(&id) {
+            self.size -= transaction.size;
         }
     }
 

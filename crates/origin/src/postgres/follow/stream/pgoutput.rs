@@ -119,12 +119,10 @@ impl Decoder {
         needs: &Needs,
     ) -> io::Result<Message> {
         self.has_written |= b"IUDT".contains(&kind);
-        let tables = if self.is_in_block {
-            let _savepoint = data.read_u32().await?;
-            &mut self.open.get(self.transaction).tables
-        } else {
-            &mut self.tables
-        };
+        // The server does not report the rollback of a savepoint whose changes it had spilled to its disk. A row that
+        // was rolled back must not be remembered as the old row of a later change.
+        let is_in_savepoint = self.is_in_block && data.read_u32().await? != self.transaction;
+        let tables = if self.is_in_block { &mut self.open.get(self.transaction).tables } else { &mut self.tables };
         Ok(match kind {
             b'R' => {
                 tables.insert(data.read_u32().await?, read_columns(data).await?);
@@ -132,7 +130,7 @@ impl Decoder {
             }
             b'I' | b'U' | b'D' => {
                 let table = data.read_u32().await?;
-                match needs.get(&table) {
+                match needs.get(&table).filter(|_| !is_in_savepoint) {
                     Some(needs) => {
                         let columns = tables.get(&table).ok_or_else(malformed)?;
                         let (old, new) = read_rows(kind, columns, needs, data).await?;
@@ -140,7 +138,7 @@ impl Decoder {
                         change.copy_unchanged_cells();
                         Message::Row(change)
                     }
-                    // A query that joins before the commit may read the table.
+                    // Even if no query needs the table, one may join before the commit.
                     None if self.is_in_block => Message::UnknownRows { tables: vec![table] },
                     None => Message::Other,
                 }

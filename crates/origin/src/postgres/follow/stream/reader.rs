@@ -19,7 +19,7 @@ use super::{
     old_rows::OldRows,
     pgoutput::{Decoder, Message},
     row::RowChange,
-    slot::acquire_slot,
+    slot,
     subscriber::Subscriber,
     visibility::wait_until_visible,
     wire::{Replication, Streamed},
@@ -90,13 +90,16 @@ impl<'feed> StreamReader<'feed> {
         control.client().batch_execute(&format!("{BARRIER_SETTINGS}; {READ_SETTINGS}")).await?;
         let connecting = Replication::connect(&control.address, tls.clone(), &control.server);
         let mut replication = timeout(CONNECT_TIME_MAX, connecting).await.map_err(io::Error::from)??;
-        let feed = subscribers.feed.clone();
-        let slot = tokio::select! {
-            slot = acquire_slot(&mut replication, control, &feed.obstacle) => slot,
-            () = subscribers.wait_until_empty() => Err(FollowError::StreamClosed),
+        let (slot, feed) = (slot::name_for(control), subscribers.feed.clone());
+        subscribers.is_copy_unproven = tokio::select! {
+            is_copy = slot::acquire(&mut replication, &slot, control, &feed) => is_copy?,
+            () = subscribers.wait_until_empty() => {
+                slot::cancel(&slot, control).await?;
+                return Err(FollowError::StreamClosed);
+            }
         };
         feed.obstacle.clear();
-        replication.start(&slot?).await?;
+        replication.start(&slot).await?;
         Ok(Self {
             control,
             subscribers,
@@ -193,6 +196,7 @@ impl<'feed> StreamReader<'feed> {
         for subscriber in &mut self.subscribers.active {
             subscriber.confirm(as_of).await;
         }
+        self.subscribers.is_copy_unproven = false;
         // This position is from before the check of the settings, so it can't stand in for a synchronous standby's. All
         // commits before it are visible by now, so a listener that copies the slot need not know of them.
         self.confirmed = position;

@@ -3,14 +3,14 @@
 //! A new slot waits for every writing transaction on the server, which may be open for hours. A copy of another
 //! listener's slot is ready at once, so only the first listener of a database creates one.
 
-use std::{io, time::Duration};
+use std::{io, sync::atomic::Ordering::Relaxed, time::Duration};
 
 use larder_core::Excerpt;
 use parking_lot::Mutex;
 use tokio::time::sleep;
 use tokio_postgres::{Client, types::Type};
 
-use super::wire::Replication;
+use super::{DatabaseFeed, wire::Replication};
 use crate::postgres::follow::{FollowError, server::DirectConnection};
 
 /// The slots of version 0.2.0 have other names, and must not be copied: they are confirmed past invisible commits.
@@ -21,7 +21,7 @@ const OBSTACLE_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Otherwise a server that waits for a transaction does not notice that its client has gone, and keeps the slot. The
 /// check starts with the next SQL statement, and goes on during a replication command that follows it at once.
-const CHECK_CONNECTION: &str = "SET client_connection_check_interval = '1s'";
+const CHECK_CONNECTION: &str = "SET client_connection_check_interval = '1s'; SELECT";
 
 const BLOCKER: &str = "
     SELECT blocker, usename::text, datname::text FROM pg_replication_slots, unnest(pg_blocking_pids(active_pid)) blocker
@@ -61,24 +61,36 @@ impl SlotObstacle {
     }
 }
 
-/// Returns the name of a slot that belongs to `replication`. Every commit before its position is visible.
-pub(super) async fn acquire_slot(
+pub(super) fn name_for(control: &DirectConnection) -> String {
+    format!("{NAME_PREFIX}{}", control.server.process)
+}
+
+/// Gives `replication` a slot before whose position every commit is visible. Returns whether it is a copy.
+pub(super) async fn acquire(
     replication: &mut Replication,
+    slot: &str,
     control: &DirectConnection,
-    obstacle: &SlotObstacle,
-) -> Result<String, FollowError> {
-    let slot = format!("{NAME_PREFIX}{}", control.server.process);
+    feed: &DatabaseFeed,
+) -> Result<bool, FollowError> {
     if let Err(error) = replication.run(CHECK_CONNECTION).await? {
         tracing::debug!(%error, "the server's platform can't check connections");
     }
-    if !copy_latest(replication, &slot).await? {
-        let create = format!("CREATE_REPLICATION_SLOT {slot} TEMPORARY LOGICAL pgoutput (SNAPSHOT 'nothing')");
-        tokio::select! {
-            created = replication.run(&create) => created??,
-            Err(error) = obstacle.watch(control.client(), &slot) => return Err(error),
-        };
+    if !feed.has_copy_failed.load(Relaxed) && copy_latest(replication, slot).await? {
+        return Ok(true);
     }
-    Ok(slot)
+    let create = format!("CREATE_REPLICATION_SLOT {slot} TEMPORARY LOGICAL pgoutput (SNAPSHOT 'nothing')");
+    tokio::select! {
+        created = replication.run(&create) => created??,
+        Err(error) = feed.obstacle.watch(control.client(), slot) => return Err(error),
+    };
+    Ok(false)
+}
+
+/// Ends the wait of a new slot, also on a server that can't check its connections.
+pub(super) async fn cancel(slot: &str, control: &DirectConnection) -> Result<(), FollowError> {
+    let cancel = "SELECT pg_cancel_backend(active_pid) FROM pg_replication_slots WHERE slot_name = $1";
+    control.client().execute_typed(cancel, &[(&slot, Type::TEXT)]).await?;
+    Ok(())
 }
 
 /// Returns whether another listener's slot has been copied.

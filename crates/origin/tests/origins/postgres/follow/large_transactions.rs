@@ -36,7 +36,7 @@ async fn changes_count_only_once_their_transaction_has_committed() {
         writer.run(&format!("BEGIN; UPDATE notes SET owner = 4 WHERE id = 1; {IMPORT}"));
         admin.run("UPDATE notes SET body = concat(body, '!') WHERE id = 2");
         assert_eq!(feed.sync().await.unwrap(), "2");
-        writer.run(&format!("SAVEPOINT s; UPDATE notes SET owner = 5 WHERE id = 1; {IMPORT}; {end}"));
+        writer.run(&format!("UPDATE notes SET owner = 5 WHERE id = 1; {IMPORT}; {end}"));
         assert_eq!(feed.sync().await.unwrap(), expected, "{end}");
     }
     admin.run("UPDATE notes SET owner = 1 WHERE id = 1");
@@ -58,8 +58,21 @@ async fn rows_that_were_rolled_back_are_not_taken_for_old_rows() {
 
     writer.run(&format!("BEGIN; SAVEPOINT s; {IMPORT}"));
     assert_eq!(feed.sync().await.unwrap(), "");
-    writer.run("ROLLBACK TO s; INSERT INTO notes VALUES (7, 7); COMMIT");
+    writer.run("ROLLBACK TO s; RELEASE s; INSERT INTO notes VALUES (7, 7); COMMIT");
     assert_eq!(feed.sync().await.unwrap(), "7");
+}
+
+#[tokio::test]
+#[ignore = "needs postgres"]
+async fn rows_of_a_savepoint_are_not_trusted_because_a_copied_slot_may_not_hear_of_its_rollback() {
+    let (server, writer, mut predecessor) = start().await;
+    writer.run(&format!("BEGIN; SAVEPOINT s; UPDATE notes SET owner = 4 WHERE id = 1; {IMPORT}"));
+    for _ in 0..3 {
+        predecessor.sync().await.unwrap();
+    }
+    let mut feed = Feed::of(&origin_elsewhere(&server, BY_OWNER)).await.unwrap();
+    writer.run(&format!("{IMPORT}; RELEASE s; COMMIT"));
+    assert_eq!(feed.sync().await.unwrap(), "all");
 }
 
 #[tokio::test]

@@ -14,7 +14,7 @@ use futures_util::StreamExt;
 use larder_core::{
     Found, Loader,
     changes::Changed,
-    internal::{FeedEvent, QuerySubscription},
+    internal::{FeedEvent, OriginScope, QuerySubscription},
 };
 use larder_origin::{Explanation, PostgresConfig, PostgresOrigin, SqlFormat};
 use larder_testkit::{
@@ -40,6 +40,13 @@ const LIST: &str = "SELECT name, cents FROM products JOIN prices ON product = id
 
 fn origin(url: &str, select: &str) -> PostgresOrigin {
     origin_on_node(config(url, select))
+}
+
+/// Returns an origin that shares nothing with the others, as on another node.
+fn origin_elsewhere(server: &PostgresServer, select: &str) -> PostgresOrigin {
+    let origin = PostgresOrigin::new(config(&server.url(), select)).unwrap();
+    origin.attach_loader(&OriginScope::default());
+    origin
 }
 
 fn config(url: &str, select: &str) -> PostgresConfig {

@@ -2,26 +2,17 @@
 
 use std::pin::pin;
 
-use larder_core::internal::OriginScope;
-
 use super::{guards::set_standby_names, *};
-
-/// Returns an origin that shares nothing with the others, as on another node.
-fn origin_elsewhere(server: &PostgresServer) -> PostgresOrigin {
-    let origin = PostgresOrigin::new(config(&server.url(), LIST)).unwrap();
-    origin.attach_loader(&OriginScope::default());
-    origin
-}
 
 #[tokio::test]
 #[ignore = "needs postgres"]
 async fn successor_does_not_wait_for_an_open_transaction_and_reports_it() {
     let (server, admin) = start_with(SHOP);
-    let (mut feed, writer) = (Feed::after_set_up(&admin, &origin_elsewhere(&server)).await, server.admin());
+    let (mut feed, writer) = (Feed::after_set_up(&admin, &origin_elsewhere(&server, LIST)).await, server.admin());
     writer.run("BEGIN; UPDATE products SET category = 9 WHERE id = 1");
     for _ in 0..3 {
         admin.run("UPDATE products SET name = name || '!' WHERE id = 2");
-        feed = Feed::of(&origin_elsewhere(&server)).await.unwrap();
+        feed = Feed::of(&origin_elsewhere(&server, LIST)).await.unwrap();
         assert_eq!(feed.sync().await.unwrap(), "", "the commits before a subscription are not its concern");
         poll_until(TIMEOUT, "the predecessor's end", async || count(&admin, "pg_replication_slots") == 1).await;
     }
@@ -33,7 +24,7 @@ async fn successor_does_not_wait_for_an_open_transaction_and_reports_it() {
 #[ignore = "needs postgres"]
 async fn slot_is_not_confirmed_beyond_a_commit_that_is_still_invisible() {
     let (server, admin) = start_with(SHOP);
-    let successor = origin_elsewhere(&server);
+    let successor = origin_elsewhere(&server, LIST);
     set_up(&admin, &successor).await;
     let other_query = origin(&server.url(), "SELECT id FROM others WHERE id = $1");
     let mut predecessor = Feed::after_set_up(&admin, &other_query).await;
@@ -67,4 +58,18 @@ async fn first_slot_names_the_transaction_that_it_waits_for_and_goes_with_its_su
     assert!(named.contains(&format!("process {process} of the user larder in the database postgres")), "{named}");
     poll_until(TIMEOUT, "the slot's end", async || count(&admin, "pg_stat_replication") == 0).await;
     assert_eq!((count(&admin, "pg_replication_slots"), obstacle()), (0, None));
+}
+
+#[tokio::test]
+#[ignore = "needs postgres"]
+async fn slot_that_is_stuck_is_not_copied_twice() {
+    let (server, admin) = start_with(SHOP);
+    let origin = origin(&server.url(), LIST);
+    // This slot can't get past a change from before the publication.
+    admin.run("SELECT pg_create_logical_replication_slot('larder_follow_1', 'pgoutput', true)");
+    admin.run("UPDATE products SET views = 1");
+    set_up(&admin, &origin).await;
+    // Since version 18, the server skips a missing publication.
+    assert_eq!(Feed::of(&origin).await.is_ok(), has_version(&admin, 18));
+    Feed::of(&origin).await.unwrap();
 }
