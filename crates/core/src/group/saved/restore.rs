@@ -13,7 +13,7 @@ use super::{
     verdict::{MemberReports, SavedVerdict},
 };
 use crate::{
-    Excerpt, Key,
+    Excerpt, Key, MemberState,
     cluster::{Backoff, CallFailure::Unanswered, CallResult, fan_out},
     group::moves::page::TRANSFER_TIMEOUT,
     message::{EntryPage, InvalidationTarget, PageRequest, PendingInvalidation, ServiceReport, SourceId, call},
@@ -46,6 +46,8 @@ struct RestoreRound {
     is_in_cluster: bool,
     /// Whether a member that may be starting has not answered.
     has_silent_member: bool,
+    /// Whether a member has stopped answering during its drain, in this round or an earlier one. It may be restarting.
+    has_seen_stop: bool,
 }
 
 impl GroupSaving {
@@ -54,14 +56,14 @@ impl GroupSaving {
         let contents = &self.moves.contents;
         let (began, mut waited, mut backoff) = (Instant::now(), Duration::ZERO, Backoff::default());
         // A repeat may find its key missing on another node and end, so each is remembered once it was seen.
-        let mut invalidated = InvalidatedKeys::new();
+        let (mut invalidated, mut has_seen_stop) = (InvalidatedKeys::new(), false);
         while !contents.withheld().is_empty() && !contents.is_closed() && !self.cluster.contact().has_ended() {
             let round_began = Instant::now();
             let restorable = self.restorable();
             contents.begin_restoring(&restorable);
             // A purge that came just before has not ended that.
             contents.cancel_restoring(&restorable.difference(&self.restorable()));
-            let round = self.ask_members(invalidated, &pending).await;
+            let round = self.ask_members(invalidated, has_seen_stop, &pending).await;
             let verdict = round.reports.judge(&round.slots);
             let is_slow = began.elapsed() >= REQUEST_WAIT;
             self.decide(&round, verdict, is_slow, waited >= ABSENT_MEMBER_WAIT).await;
@@ -75,7 +77,7 @@ impl GroupSaving {
             if round.is_in_cluster {
                 waited += round_began.elapsed().min(REPORT_TIMEOUT + IDLE_INTERVAL);
             }
-            invalidated = round.invalidated;
+            (invalidated, has_seen_stop) = (round.invalidated, round.has_seen_stop);
             invalidated.retain(|key, _| round.slots.contains(self.cache.slot_of(key)));
         }
         if contents.withheld().is_empty() {
@@ -102,6 +104,7 @@ impl GroupSaving {
     async fn ask_members(
         &self,
         mut invalidated: InvalidatedKeys,
+        mut has_seen_stop: bool,
         pending: impl Fn() -> Vec<PendingInvalidation>,
     ) -> RestoreRound {
         let (cluster, slots) = (&self.cluster, self.moves.contents.withheld());
@@ -117,6 +120,7 @@ impl GroupSaving {
         let mut has_silent_member = false;
         while let Some((peer, reply)) = replies.next().await {
             has_silent_member |= matches!(reply, Err(Unanswered(_)));
+            has_seen_stop |= reply.is_err() && view.member(&peer).is_some_and(|it| it.state == MemberState::Draining);
             let Ok(mut absence) = reply else { continue };
             let report = absence.service.take();
             let report =
@@ -133,7 +137,14 @@ impl GroupSaving {
         if !self.apply(pending(), &mut invalidated) {
             reports.clear();
         }
-        RestoreRound { slots, reports: MemberReports(reports), invalidated, is_in_cluster, has_silent_member }
+        RestoreRound {
+            slots,
+            reports: MemberReports(reports),
+            invalidated,
+            is_in_cluster,
+            has_silent_member,
+            has_seen_stop,
+        }
     }
 
     /// Applies invalidations that have yet to arrive, because the values must not be served until then. Returns `false`
@@ -181,7 +192,7 @@ impl GroupSaving {
             empty.insert_all(&unknown.intersection(&valueless));
         }
         // A new node has no record of the members, any of which may bring values.
-        let has_heard_keepers = keepers.is_empty() && (is_slow || !round.has_silent_member);
+        let has_heard_keepers = keepers.is_empty() && (is_slow || !round.has_silent_member && !round.has_seen_stop);
         if has_heard_cluster && (has_heard_keepers || is_overdue) {
             empty.insert_all(&unknown);
             if !keepers.is_empty() {

@@ -64,6 +64,19 @@ async fn members_that_start_first_wait_for_the_one_that_has_the_values() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn new_node_that_sees_the_last_member_stop_gives_it_time_to_return() {
+    let mut cluster = filled(saving(2, Discovery::Gossip, 1).without_quorum()).await;
+    stop_in_turn(&cluster, &[0, 1]).await;
+    let _disk = replace_disk(&mut cluster, 0);
+    cluster.restart(0, &with_state(&listed(&[0, 1]), 1, MemberState::Draining));
+    sleep(SECOND).await;
+    cluster.set_views(&[0], &[0]);
+    sleep(2 * SECOND).await;
+    start_among(&mut cluster, &[1], &[0, 1]);
+    assert_nothing_is_lost(&cluster, &[0, 1], "the member is back").await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn values_that_a_node_has_restored_alone_survive_the_merge_with_a_node_that_started_earlier() {
     for copies in [1, 2] {
         let mut cluster = filled(saving(2, Discovery::Gossip, copies).without_quorum()).await;
