@@ -23,11 +23,12 @@ pub(super) struct ConsentFile {
 
 impl ConsentFile {
     /// Reads the file in `dir`. A node without a quorum takes slots without logging them, so it removes the file instead.
-    pub(super) async fn open(dir: PathBuf, needs_quorum: bool) -> Result<Option<Self>, Error> {
+    /// If the node `has_snapshots` there, a single node's marker of that name stays until it goes with its snapshot.
+    pub(super) async fn open(dir: PathBuf, needs_quorum: bool, has_snapshots: bool) -> Result<Option<Self>, Error> {
         let path = dir.join(FILE_NAME);
         let opened = blocking(move || {
-            // Opening a pipe or a device could block forever. A single node's marker goes with its snapshot.
-            let exists = dir.join(FILE_NAME).is_file() && !has_marker(&dir);
+            // Opening a pipe or a device could block forever.
+            let exists = dir.join(FILE_NAME).is_file() && !(has_snapshots && has_marker(&dir));
             if !needs_quorum {
                 return if exists { store(&dir, None).map(|()| None) } else { Ok(None) };
             }

@@ -29,7 +29,8 @@ impl NodeBuilder {
         let (dir, role) = (self.data_dir.clone(), self.snapshot_role());
         self.snapshots = Arc::new(Snapshots::open(dir, role, clock_floor.unwrap_or_default(), self.clock.wall_ms())?);
         if let Some(dir) = self.consent_dir.take() {
-            self.consent_file = ConsentFile::open(dir, self.quorum() > 1).await?;
+            let has_snapshots = self.data_dir.as_ref() == Some(&dir);
+            self.consent_file = ConsentFile::open(dir, self.quorum() > 1, has_snapshots).await?;
         }
         Ok(())
     }

@@ -280,7 +280,11 @@ async fn snapshot_of_version_3_is_read() {
     let nodes = join_all([0, 1, 2].map(start)).await;
     let groups = Vec::from_iter(nodes.iter().map(|node| node.plain_group("plain").copies(2).open().unwrap()));
     in_time(nodes[2].ready()).await.unwrap();
-    assert_has_rich_value(&groups[2]).await;
+    // A put through another node has no metadata but the type and the tags.
+    let described = groups[2].get("rich").await.unwrap().unwrap();
+    assert_eq!((&*described, described.content_type()), (&b"<p>"[..], Some("text/html")));
+    groups[2].invalidate_tags(["blue"]).await.unwrap();
+    assert_eq!(text(&groups[2], "rich").await, None);
     for number in 0..20 {
         // The key 0 was deleted, and the files have a mark for the tag of the key 1.
         assert_eq!(text(&groups[2], &number.to_string()).await, (number > 1).then(|| number.to_string()));

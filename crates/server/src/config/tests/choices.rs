@@ -69,9 +69,9 @@ fn values_that_exist_nowhere_else_are_saved_by_default() {
                   [groups.copied]\ncopies = 2\n[groups.cold]\nwarm_restart = false\n\
                   [groups.loaded]\norigin = { kind = 'directory', path = '.' }";
     let listed = "[cluster]\ndiscovery = 'static'\nmembers = ['a=a:1', 'b=b:1']\n";
-    for (cluster, expected) in [("", &["copied", "plain"][..]), (listed, &["plain"]), (GOSSIP, &[])] {
+    for cluster in ["", listed, GOSSIP] {
         let config = Settings::parse(&format!("node.name = 'a'\n{cluster}{groups}"), &[]).unwrap();
         let saved = config.groups.iter().filter(|(name, group)| config.restarts_warm(name, group));
-        assert_eq!(Vec::from_iter(saved.map(|(name, _)| name)), expected, "{cluster}");
+        assert_eq!(Vec::from_iter(saved.map(|(name, _)| name)), ["copied", "plain"], "{cluster}");
     }
 }

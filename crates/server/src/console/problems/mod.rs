@@ -549,6 +549,7 @@ mod tests {
                                 | FindingKind::RejectedQuery
                                 | FindingKind::RowsHidden
                                 | FindingKind::MissedChanges
+                                | FindingKind::Listener
                                 | FindingKind::RedirectLoop
                                 | FindingKind::Unsupported
                                 | FindingKind::Unsaved
