@@ -160,8 +160,9 @@ async fn joiners_that_reach_only_each_other_wait_until_the_cluster_reaches_them(
 
     site.network.end_all(|_| true);
     tokio::try_join!(joiners[0].node.ready(), joiners[1].node.ready()).unwrap();
-    // The members avoid a peer for up to two seconds after their calls have failed.
+    // The members avoid a peer for up to two seconds after their calls have failed, and then try one call first.
     sleep(2 * SECOND).await;
+    assert!(pair[0].node.core().probe_peers(Instant::now() + SECOND).await);
     assert_eq!(pair[0].count_values().await, KEYS);
 }
 
