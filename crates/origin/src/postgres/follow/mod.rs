@@ -117,7 +117,9 @@ impl QueryFeed for QueryFollower {
             let mut events = self.feed.subscribe(self.analyser.clone(), analysis)?;
             // The first event shows that the stream serves this query. It covers only commits that are visible already.
             events.recv().await.ok_or(FollowError::FeedEnded)??;
-            let events = futures_util::stream::poll_fn(move |context| events.poll_recv(context));
+            // A query that is being analysed again gets no error from a stream that fails.
+            let end = futures_util::stream::iter([Err(FollowError::FeedEnded)]);
+            let events = futures_util::stream::poll_fn(move |context| events.poll_recv(context)).chain(end);
             let change = self.moves.clone().wait_for_move(server, session).map(Err);
             let events = futures_util::stream::select(events, change.into_stream()).err_into().boxed();
             Ok(QuerySubscription { events, server: session, hasten: self.feed.hasten.clone() })

@@ -162,7 +162,6 @@ impl Subscribers {
         while let Some(newcomer) = self.pending.recv().await {
             self.active.push(newcomer);
         }
-        self.analysing.abort_all();
         for subscriber in self.active.iter_mut().chain(&mut self.analysed) {
             subscriber.end(error.clone()).await;
         }

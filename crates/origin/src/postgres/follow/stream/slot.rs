@@ -19,8 +19,8 @@ const NAME_PREFIX: &str = "larder_follow_";
 /// How often a listener looks for the transaction that its new slot waits for.
 const OBSTACLE_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Otherwise a server that waits for a transaction does not notice that its client has gone, and keeps the slot. The
-/// check starts with the next SQL statement, and goes on during a replication command that follows it at once.
+/// A server that waits for a transaction does not notice that its client has gone, and keeps the slot, unless it checks the
+/// connection. That check starts with the next SQL statement, and goes on during a replication command that follows at once.
 const CHECK_CONNECTION: &str = "SET client_connection_check_interval = '1s'; SELECT";
 
 const BLOCKER: &str = "

@@ -131,14 +131,14 @@ async fn only_known_versions_are_followed_and_any_other_is_named() {
 
 #[tokio::test]
 #[ignore = "needs postgres"]
-async fn other_queries_do_not_wait_for_the_analyses_after_a_migration() {
+async fn analyses_after_a_migration_stall_no_other_query_and_end_with_the_stream() {
     let (server, admin) = start_with(SHOP);
     let origins = Vec::from_iter(
         (0..20).map(|number| origin(&server.url(), &format!("SELECT name, {number} FROM products WHERE id = $1"))),
     );
     set_up(&admin, &origins[0]).await;
     let mut other = Feed::after_set_up(&admin, &origin(&server.url(), "SELECT id FROM others WHERE id = $1")).await;
-    let _migrated = try_join_all(origins.iter().map(Feed::of)).await.unwrap();
+    let migrated = try_join_all(origins.iter().map(Feed::of)).await.unwrap();
     let migration = server.admin();
     migration.run("BEGIN; ALTER TABLE products ADD age int; COMMIT AND CHAIN; LOCK products");
     let analysis = "pg_stat_activity WHERE wait_event_type = 'Lock'";
@@ -146,4 +146,9 @@ async fn other_queries_do_not_wait_for_the_analyses_after_a_migration() {
     admin.run("INSERT INTO others VALUES (1)");
     assert_eq!(other.sync().await.unwrap(), "1");
     wait_for_row(&admin, analysis).await;
+
+    admin.run("SELECT pg_terminate_backend(pid) FROM pg_stat_replication");
+    for mut feed in migrated {
+        assert!(feed.sync().await.is_err());
+    }
 }
