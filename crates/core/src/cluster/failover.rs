@@ -45,7 +45,7 @@ pub(crate) struct Failover {
     has_fixed_members: AtomicBool,
     /// When a member that had not drained last left the view.
     last_loss: Mutex<Option<Instant>>,
-    pub(super) view_changes: watch::Sender<()>,
+    pub(crate) view_changes: watch::Sender<()>,
 }
 
 impl Failover {

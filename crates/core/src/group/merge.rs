@@ -181,6 +181,10 @@ impl SplitMerger {
         taken
     }
 
+    pub(super) fn has_set_aside(&self) -> bool {
+        !self.set_aside.lock().values.is_empty()
+    }
+
     /// Drops the values that have been set aside for too long.
     pub(super) fn sweep(&self, now: Moment) {
         let expired = self.set_aside.try_lock().filter(|it| it.until <= now && !it.slots.is_empty());

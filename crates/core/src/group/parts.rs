@@ -2,6 +2,8 @@
 
 use std::{sync::Arc, time::Duration};
 
+use tokio::time::sleep;
+
 use super::{
     admission::{GroupAdmission, LoadCompleter},
     cache::LocalCache,
@@ -29,11 +31,16 @@ use crate::{
     ownership::{PurgeExemptions, SlotGate, SlotOwnership},
     placement::SlotSet,
     store::{SweepTally, Tier},
+    support::spawn_blocking,
     types::Refusal,
 };
 
 /// The time that a request needs besides a call of the origin.
 const ROUTING_TIME: Duration = Duration::from_secs(1);
+
+/// How long a peer may take to raise a mark too, and so may still send entries that it invalidates. If it takes longer,
+/// the invalidation is repeated.
+const ENTRY_TRANSIT_MAX: Duration = Duration::from_secs(1);
 
 /// How a group's writes reach the origin.
 pub(crate) enum GroupWriteMode {
@@ -227,10 +234,28 @@ impl GroupParts {
         Ok(copies)
     }
 
+    /// Lets the store forget its oldest marks, if that is due, by removing the entries that they invalidate (T1).
+    fn start_mark_pass(&self) {
+        // These values are in no store, and will still need the marks.
+        if self.merger.as_ref().is_some_and(SplitMerger::has_set_aside) || !self.moves.contents.withheld().is_empty() {
+            return;
+        }
+        let Some(pass) = self.cache.store().begin_mark_pass() else { return };
+        let (cache, copies) = (self.cache.clone(), self.copies.clone());
+        self.cluster.runtime().spawn(async move {
+            sleep(ENTRY_TRANSIT_MAX).await;
+            let finish = move || cache.store().finish_mark_pass(pass, copies.as_deref().map(GroupCopies::store));
+            if spawn_blocking(finish).await.is_err() {
+                tracing::error!("failed to remove the invalidated entries");
+            }
+        });
+    }
+
     /// Scans up to `entries_max` entries and frees the expired ones. Returns what it has found in the group's own
     /// store, and among the copies.
     pub fn sweep(&self, entries_max: usize) -> (SweepTally, SweepTally) {
         let now = self.cache.now();
+        self.start_mark_pass();
         self.cache.tickets().sweep(now);
         self.counters.hot_keys.maintain(now);
         self.curve.update(now);

@@ -5,12 +5,12 @@ use std::{sync::Arc, time::Duration};
 use bytes::Bytes;
 
 use super::{
-    AbsenceReport, AnnouncedLabel, BackupOp, BackupReply, BackupStatus, ChangePage, ClaimResponse, Consent,
-    ControlCall, ControlReply, CopyLabel, CopyReceipt, CopyStart, CopyUpdate, EntryPage, FeedStatus, FetchCursor,
-    FoundCopies, HandedCopy, HeldSlots, JournalIds, LastRun, LockCall, LockReply, LockReport, LogPosition,
-    Mark as FlushMark, MarksPage, MoveOp, MoveReply, PageRequest, PendingInvalidation, Record, RecordId, RecordsCall,
-    RecordsOp, RecordsPage, RecordsReply, ReleasedState, ScanReply, ScanRequest, ServedSlots, SlotsClaim, SourceId,
-    StopStatus, Testimony, TicketCall, WatchCall,
+    AbsenceReport, AnnouncedLabel, BackupOp, BackupReply, BackupStatus, ChangePage, ChangeReport, ClaimResponse,
+    Consent, ControlCall, ControlReply, CopyLabel, CopyReceipt, CopyStart, CopyUpdate, EntryPage, FeedStatus,
+    FetchCursor, FollowAnswer, FollowQuestion, FoundCopies, HandedCopy, HeldSlots, JournalIds, LastRun, LockCall,
+    LockReply, LockReport, LogPosition, Mark as FlushMark, MarksPage, MoveOp, MoveReply, PageRequest,
+    PendingInvalidation, Record, RecordId, RecordsCall, RecordsOp, RecordsPage, RecordsReply, ReleasedState, ScanReply,
+    ScanRequest, ServedSlots, SlotsClaim, SourceId, StopStatus, Testimony, TicketCall, WatchCall,
 };
 use crate::{Key, Version, placement::SlotSet, store::Mark, types::HybridTime};
 
@@ -100,12 +100,16 @@ pub(crate) fn marks(group: Arc<str>, marks: Vec<(Mark, HybridTime)>, page: u16, 
     call!(ControlCall::Marks { group, marks, page, since }, Marks(page) => page)
 }
 
-pub(crate) fn feed(group: Arc<str>, query: Option<u64>) -> Call<FeedStatus> {
-    call!(ControlCall::Feed { group, query, syncs: false }, Feed(status) => status)
+pub(crate) fn feed(group: Arc<str>) -> Call<FeedStatus> {
+    call!(ControlCall::Feed { group, query: None, syncs: false }, Feed(status) => status)
 }
 
-pub(crate) fn sync_feed(group: Arc<str>, query: u64) -> Call<FeedStatus> {
-    call!(ControlCall::Feed { group, query: Some(query), syncs: true }, Feed(status) => status)
+pub(crate) fn following(question: FollowQuestion) -> Call<FollowAnswer> {
+    call!(ControlCall::Following(question), Following(answer) => answer)
+}
+
+pub(crate) fn report_changes(report: ChangeReport) -> Call<HybridTime> {
+    call!(ControlCall::ReportChanges(report), ChangesApplied { latest_load } => latest_load)
 }
 
 // Locks, and the other requests of clients.

@@ -8,6 +8,7 @@ use super::{
     backup::{BackupOp, BackupReply, BackupStatus},
     claim::{ClaimResponse, ReleasedState, SlotsClaim},
     edit::EditCall,
+    following::{ChangeReport, FollowAnswer, FollowQuestion},
     lock::{LockCall, LockReply, LockReport, WatchCall},
     moves::{MoveOp, MoveReply},
     replication::{JournalIds, RecordsCall, RecordsReply},
@@ -148,11 +149,15 @@ pub enum ControlCall {
     Feed {
         /// The group's name.
         group: Arc<str>,
-        /// Identifies the query that the sender's group follows, if any (T8).
+        /// Only Larder 0.2.0 sets this, to the query that its group follows.
         query: Option<u64>,
-        /// Whether a listener should first apply all earlier commits.
+        /// Only Larder 0.2.0 sets this, to have its own listeners apply all earlier commits.
         syncs: bool,
     },
+    /// Asks how the receiver follows some queries (T8).
+    Following(FollowQuestion),
+    /// A decoder's invalidations (T9).
+    ReportChanges(ChangeReport),
     /// Asks for the IDs of the journals that the receiver knows (B6).
     Journals,
     /// Asks a member of a new cluster in which slots it may have granted locks (C4).
@@ -247,6 +252,13 @@ pub enum ControlReply {
     Roll(Vec<RollEntry>),
     /// The reply to [`ControlCall::Feed`].
     Feed(FeedStatus),
+    /// The reply to [`ControlCall::Following`].
+    Following(FollowAnswer),
+    /// The reply to [`ControlCall::ReportChanges`].
+    ChangesApplied {
+        /// The latest start of a load among the entries that the responder has had in the report's groups.
+        latest_load: HybridTime,
+    },
     /// The reply to [`ControlCall::Journals`].
     Journals(JournalIds),
     /// The reply to [`ControlCall::LockSlots`]. It has all slots unless the responder knows that the cluster is new.
@@ -309,9 +321,9 @@ pub struct FeedStatus {
     pub lag: Option<Duration>,
     /// Identifies the server that the node listens to, or the former one until the origin's move is complete.
     pub server: Option<u64>,
-    /// Identifies the query that the node's group follows. If the asker's is another, the other fields are unset.
+    /// Tells a node of Larder 0.2.0 which query the group follows.
     pub query: Option<u64>,
-    /// Set by a listener to that query. The asker has received the invalidations of all commits older than this (T8).
+    /// Only Larder 0.2.0 sets this, to give a lease to another node of that release.
     pub confirmed: Option<Duration>,
 }
 

@@ -8,6 +8,7 @@ pub(crate) mod call;
 mod claim;
 mod control;
 mod edit;
+mod following;
 mod lock;
 mod moves;
 mod page;
@@ -31,6 +32,7 @@ pub use self::{
         MARKS_MAX, MarksPage, RollEntry, ServedSlots, StopStatus, Testimony, TicketCall, TicketOp,
     },
     edit::EditCall,
+    following::{ChangeReport, FollowAnswer, FollowQuestion, ListenerRole, MarkBatch, QueryStatus},
     lock::{
         CARRIED_LOCKS_MAX, CarriedLock, CarriedLocks, Granted, LockCall, LockPromise, LockReply, LockReport, RunEnd,
         RunReport, WatchCall,

@@ -190,7 +190,7 @@ impl Node {
                 node: Arc::new(self.clone().without_resources()),
                 inheritance,
             };
-            Group::new(&host, name, config, loader, writes)
+            Group::new(&host, &self.0.follower, name, config, loader, writes)
         };
         let resources = self.resources();
         let keep = |group: &Group| resources.iter().for_each(|kept| kept.insert(group.clone()));
@@ -226,6 +226,16 @@ impl Node {
     pub fn close_groups(&self, names: &[Arc<str>]) -> Result<(), Error> {
         let resources = self.resources();
         self.0.groups.close(names, |name| resources.iter().for_each(|kept| drop(kept.groups.write().remove(name))))
+    }
+
+    /// Like [`Group::sync`], for all groups whose names are `chosen`. A group that follows no query, or that no node
+    /// serves from its cache, counts as synced.
+    ///
+    /// # Errors
+    ///
+    /// [`ErrorKind::NoAuthority`] if a group is not current within `timeout`.
+    pub async fn sync(&self, is_chosen: impl Fn(&str) -> bool, timeout: Duration) -> Result<(), Error> {
+        self.runtime().run(|| self.0.follower.sync(is_chosen, timeout)).await
     }
 
     /// Returns all open groups, sorted by name.

@@ -27,7 +27,7 @@ use self::{groups::NodeResources, peer_service::NodePeerService};
 use crate::{
     Clock, Error, Locks, Member, Members, Membership, NodeConfig, NodeIdentity, PeerService,
     cluster::Cluster,
-    group::{Editors, GroupRegistry},
+    group::{Editors, GroupRegistry, feed::NodeFollower},
     locks::LockOwner,
     ownership::{Authority, SlotGate, SlotOwnership},
     placement::Slot,
@@ -66,6 +66,7 @@ struct NodeInner {
     locks: Arc<LockOwner>,
     groups: Arc<GroupRegistry>,
     editors: Arc<Editors>,
+    follower: Arc<NodeFollower>,
     write_behind: Arc<WriteBehind>,
     views: Arc<ViewChanger>,
     releaser: Arc<Releaser>,
@@ -148,6 +149,7 @@ impl Node {
         let NodeState { cluster, ownership, authority, gate, locks, groups, write_behind } = state;
         let resources = Arc::new(NodeResources::default());
         let inner = Arc::new(NodeInner {
+            follower: Arc::new(NodeFollower::new(cluster.clone())),
             cluster,
             ownership,
             authority,

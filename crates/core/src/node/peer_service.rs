@@ -264,9 +264,15 @@ impl PeerService for NodePeerService {
                     ControlReply::Replicas { slots: covered.unwrap_or_default() }
                 }
                 ControlCall::Roll(entries) => ControlReply::Roll(node.handle_roll(entries)?),
-                ControlCall::Feed { group, query, syncs } => {
-                    let group = node.group_for_peer(&group)?;
-                    ControlReply::Feed(Box::pin(group.feed().answer(&from, query, syncs)).await?)
+                ControlCall::Feed { group, query, .. } => {
+                    ControlReply::Feed(node.group_for_peer(&group)?.feed().answer(query))
+                }
+                ControlCall::Following(question) => {
+                    ControlReply::Following(Box::pin(node.0.follower.answer(&from, &question)).await?)
+                }
+                ControlCall::ReportChanges(report) => {
+                    let marks_of = |name: &str| Some(node.group(name).ok()?.parts().marks.clone());
+                    ControlReply::ChangesApplied { latest_load: node.0.follower.apply_report(&report, marks_of)? }
                 }
                 ControlCall::Journals => ControlReply::Journals(node.replication()?.report_journal_ids().await?),
                 ControlCall::LockSlots => {

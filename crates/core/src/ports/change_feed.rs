@@ -75,10 +75,6 @@ impl FeedServer {
         *self.0.lock() = id.map(|id| CRC_64.checksum(id.as_bytes()));
     }
 
-    pub(crate) fn with_hash(hash: u64) -> Self {
-        Self(Arc::new(Mutex::new(Some(hash))))
-    }
-
     /// Returns a hash of that identifier.
     #[must_use]
     pub fn get(&self) -> Option<u64> {

@@ -1,7 +1,7 @@
 //! The ways to add an entry to a [`MemoryStore`].
 
 use super::{
-    ConditionalInsert, Entry, HOT_SHARE, Hit, Inserted, MemoryStore, Meta, Provenance, Tier, Value,
+    ConditionalInsert, Entry, EvictionReason, HOT_SHARE, Hit, Inserted, MemoryStore, Meta, Provenance, Tier, Value,
     hash::KeyHash,
     policy,
     shard::{BULKY_ENTRY_BYTES, LockedShard},
@@ -92,8 +92,8 @@ impl MemoryStore {
             (shard, has_evicted) = self.find_room(shard, hash, key, cost);
         }
         shard.forget_expired(hash);
-        self.schedule_sweep(hash, &entry);
         let is_stored = match position {
+            _ if !self.admit(&mut shard, hash, &entry) => true,
             Some(position) => {
                 shard.overwrite(hash.locator(), position, entry, cost);
                 true
@@ -177,8 +177,7 @@ impl MemoryStore {
         }
         shard.forget_expired(hash);
         let stored = entry.is_some_and(|(cost, entry)| {
-            self.schedule_sweep(hash, &entry);
-            shard.insert(locator, entry, cost, has_evicted)
+            !self.admit(&mut shard, hash, &entry) || shard.insert(locator, entry, cost, has_evicted)
         });
         self.budget.rebalance(&mut shard);
         if stored { ConditionalInsert::Stored } else { too_large(shard) }
@@ -212,11 +211,16 @@ impl MemoryStore {
         Some((cost, entry))
     }
 
-    /// Called under the shard's lock, as `entry` is added.
+    /// Called under the shard's lock, before `entry` is added. An entry that a mark has invalidated meanwhile is not added,
+    /// and only removes the one that it would replace.
     #[inline]
-    fn schedule_sweep(&self, hash: KeyHash, entry: &Entry) {
-        // The mark may have been raised, and the shard swept, while the value was loaded.
-        let removable_at = if self.marks.is_invalidated(entry) { Moment::default() } else { entry.keep_until() };
-        self.shard(hash).sweep_alarm.set(removable_at);
+    fn admit(&self, shard: &mut LockedShard<'_>, hash: KeyHash, entry: &Entry) -> bool {
+        let is_admitted = self.marks.admits(entry);
+        if is_admitted {
+            self.shard(hash).sweep_alarm.set(entry.keep_until());
+        } else {
+            shard.remove(hash.locator(), entry.key(), Some(EvictionReason::Invalidated));
+        }
+        is_admitted
     }
 }

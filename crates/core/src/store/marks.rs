@@ -6,19 +6,22 @@
 //!
 //! An entry with few tags is checked against their marks on every hit. An entry with many tags is checked again only
 //! after the mark of some tag has risen. Tags that [follow from the key](KeyTags) take no memory.
+//!
+//! The number of marks is bounded. A mark has done its work once a *pass* over the store has removed the entries that it
+//! invalidates, and can then be *forgotten*. It still counts against a value whose load was running all that time.
 
 use std::{
     panic::RefUnwindSafe,
     sync::{
         Arc, OnceLock,
-        atomic::{AtomicU32, AtomicU64, Ordering},
+        atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering, fence},
     },
 };
 
 use parking_lot::RwLock;
 
 use super::{
-    MemoryStore,
+    EvictionReason, MemoryStore,
     entry::Entry,
     section::Section,
     value::tag::{TAG_COUNT, Tag},
@@ -34,15 +37,29 @@ pub enum Mark {
     Tag(Tag),
 }
 
+/// Which marks count against a value.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum MarkReach {
+    /// The value is in a store, or was in one a moment ago, so the passes have applied all others.
+    Kept,
+    /// Any forgotten mark may have been one of its own.
+    AlsoForgotten,
+}
+
 /// Gives every entry tags that follow from its key, also a "not found" and a value that was put.
 pub trait KeyTags: Send + Sync + RefUnwindSafe + 'static {
     /// Returns whether `is_match` accepts the name of one of the key's tags.
     fn any(&self, key: &[u8], is_match: &dyn Fn(&[u8]) -> bool) -> bool;
 }
 
-/// How many names of one tag number keep marks of their own. Beyond that, the oldest mark applies to the whole number.
-/// That makes room for about 400,000 tags, in at most 8 MiB.
-pub(crate) const NAMES_PER_NUMBER_MAX: usize = 128;
+/// How many names of one tag number keep their marks even after a pass. That makes room for about 400,000 tags in 8 MiB.
+pub(crate) const NAMES_PER_NUMBER_KEPT: usize = 120;
+
+/// If the passes can't keep up with more names than this, the oldest mark applies to the whole number.
+pub(crate) const NAMES_PER_NUMBER_MAX: usize = 192;
+
+/// A pass is due once this many marks of one number have risen since the last. That takes about 60,000 tags.
+const NAMES_PER_PASS: usize = 32;
 
 /// A store's invalidation timestamps. Zero means never invalidated.
 #[derive(Default)]
@@ -59,7 +76,25 @@ pub(super) struct StoreMarks {
     /// The highest mark of any tag.
     latest_of_tags: AtomicU64,
     implied: ImpliedTags,
+    /// The latest start of a load among the entries so far, if tags follow from keys.
+    latest_load_start: AtomicU64,
+    passes: MarkPasses,
 }
+
+#[derive(Default)]
+struct MarkPasses {
+    /// Each mark has the number of the passes that had begun when it rose.
+    begun: AtomicU32,
+    /// The marks with a lower number have been applied to all entries.
+    finished: AtomicU32,
+    is_due: AtomicBool,
+    /// How often a mark has had to apply to its whole number.
+    overflows: AtomicU64,
+}
+
+/// A pass that has begun. It covers the marks that had risen by then.
+#[derive(Clone, Copy)]
+pub(crate) struct MarkPass(u32);
 
 /// The tags that apply to an entry although it does not carry them.
 #[derive(Default)]
@@ -81,6 +116,51 @@ impl MemoryStore {
     pub(crate) fn has_key_tags(&self) -> bool {
         matches!(self.marks.implied, ImpliedTags::OfKey(_))
     }
+
+    pub(crate) fn latest_load_start(&self) -> HybridTime {
+        // Pairs with the fence in `admits`: either this sees an entry, or that entry sees the marks raised before this call.
+        fence(Ordering::SeqCst);
+        HybridTime::from_bits(self.marks.latest_load_start.load(Ordering::Relaxed))
+    }
+
+    /// Returns whether this very name has a mark.
+    pub(crate) fn has_named_mark(&self, tag: Tag) -> bool {
+        let named = self.marks.bucket(tag).zip(tag.fingerprint());
+        named.is_some_and(|(bucket, fingerprint)| bucket.marks.read().position(fingerprint).is_ok())
+    }
+
+    /// Invalidates the entries up to `to` of all names that share the tag's number. Unlike a mark, this is not passed on.
+    pub(crate) fn assume_missed_marks(&self, tag: Tag, to: HybridTime) {
+        let StoreMarks { latest_of_tags, raises, passes, .. } = &self.marks;
+        let bucket = self.marks.bucket_to_raise(tag);
+        let mut marks = bucket.marks.write();
+        marks.own_floor = marks.own_floor.max(to);
+        latest_of_tags.fetch_max(to.to_bits(), Ordering::AcqRel);
+        bucket.latest.fetch_max(to.to_bits(), Ordering::AcqRel);
+        raises.fetch_add(1, Ordering::Release);
+        passes.overflows.fetch_add(1, Ordering::Relaxed);
+        self.has_new_marks.store(true, Ordering::Release);
+    }
+
+    /// Returns how often the invalidation of a tag has had to cover other tags too.
+    pub(crate) fn mark_overflows(&self) -> u64 {
+        self.marks.passes.overflows.load(Ordering::Relaxed)
+    }
+
+    /// Begins a pass if one is due, and none is under way.
+    pub(crate) fn begin_mark_pass(&self) -> Option<MarkPass> {
+        let MarkPasses { begun, finished, is_due, .. } = &self.marks.passes;
+        let is_idle = begun.load(Ordering::Acquire) == finished.load(Ordering::Acquire);
+        (is_idle && is_due.swap(false, Ordering::AcqRel)).then(|| MarkPass(begun.fetch_add(1, Ordering::AcqRel) + 1))
+    }
+
+    /// Removes the invalidated entries from this store, and from the one with its `copies`. That can take seconds.
+    pub(crate) fn finish_mark_pass(&self, pass: MarkPass, copies: Option<&Self>) {
+        for store in copies.into_iter().chain([self]) {
+            store.remove_all(|entry| self.marks.is_invalidated(entry).then_some(EvictionReason::Invalidated));
+        }
+        self.marks.passes.finished.store(pass.0, Ordering::Release);
+    }
 }
 
 /// The marks of the tags that share a number.
@@ -95,35 +175,67 @@ struct MarkBucket {
 struct BucketMarks {
     /// Applies to every name.
     floor: HybridTime,
+    /// Applies to every name too, but only on this node.
+    own_floor: HybridTime,
+    /// The highest mark that has been forgotten.
+    forgotten: HybridTime,
     /// The marks above the floor, sorted by fingerprint.
-    named: Vec<(u32, HybridTime)>,
+    named: Vec<NamedMark>,
+}
+
+struct NamedMark {
+    fingerprint: u32,
+    pass: u32,
+    to: HybridTime,
 }
 
 impl BucketMarks {
     fn position(&self, fingerprint: u32) -> Result<usize, usize> {
-        self.named.binary_search_by_key(&fingerprint, |(known, _)| *known)
+        self.named.binary_search_by_key(&fingerprint, |mark| mark.fingerprint)
     }
 
     fn get(&self, tag: Tag) -> HybridTime {
         let position = tag.fingerprint().and_then(|fingerprint| self.position(fingerprint).ok());
-        position.map_or(self.floor, |position| self.named[position].1)
+        position.map_or(self.floor, |position| self.named[position].to)
     }
 
     /// `to` must be above the tag's mark.
-    fn raise(&mut self, tag: Tag, to: HybridTime) {
+    fn raise(&mut self, tag: Tag, to: HybridTime, passes: &MarkPasses) {
         let Some(fingerprint) = tag.fingerprint() else { return self.raise_floor(to) };
+        let mark = NamedMark { fingerprint, pass: passes.begun.load(Ordering::Acquire), to };
+        let pass = mark.pass;
         match self.position(fingerprint) {
-            Ok(position) => self.named[position].1 = to,
-            Err(position) => self.named.insert(position, (fingerprint, to)),
+            Ok(position) => self.named[position] = mark,
+            Err(position) => self.named.insert(position, mark),
         }
-        if self.named.len() == NAMES_PER_NUMBER_MAX {
-            self.raise_floor(self.named.iter().fold(to, |oldest, (_, mark)| oldest.min(*mark)));
+        if self.named.len() >= NAMES_PER_PASS
+            && self.named.iter().filter(|it| it.pass == pass).count() >= NAMES_PER_PASS
+        {
+            passes.is_due.store(true, Ordering::Release);
         }
+        let finished = passes.finished.load(Ordering::Acquire);
+        while self.named.len() > NAMES_PER_NUMBER_KEPT
+            && let Some((position, oldest)) = self.oldest(|mark| mark.pass < finished)
+        {
+            self.forgotten = self.forgotten.max(oldest);
+            self.named.remove(position);
+        }
+        if self.named.len() == NAMES_PER_NUMBER_MAX
+            && let Some((_, oldest)) = self.oldest(|_| true)
+        {
+            passes.overflows.fetch_add(1, Ordering::Relaxed);
+            self.raise_floor(oldest);
+        }
+    }
+
+    fn oldest(&self, counts: impl Fn(&NamedMark) -> bool) -> Option<(usize, HybridTime)> {
+        let counted = self.named.iter().enumerate().filter(|(_, mark)| counts(mark));
+        counted.map(|(position, mark)| (position, mark.to)).min_by_key(|(_, to)| *to)
     }
 
     fn raise_floor(&mut self, to: HybridTime) {
         self.floor = to;
-        self.named.retain(|(_, mark)| *mark > to);
+        self.named.retain(|mark| mark.to > to);
     }
 }
 
@@ -132,16 +244,21 @@ impl MarkBucket {
         HybridTime::from_bits(self.latest.load(Ordering::Acquire))
     }
 
-    fn get(&self, tag: Tag) -> HybridTime {
-        if tag.fingerprint().is_some() { self.marks.read().get(tag) } else { self.latest() }
+    fn get(&self, tag: Tag, reach: MarkReach) -> HybridTime {
+        if tag.fingerprint().is_none() {
+            return self.latest();
+        }
+        let marks = self.marks.read();
+        let kept = marks.get(tag).max(marks.own_floor);
+        if reach == MarkReach::AlsoForgotten { kept.max(marks.forgotten) } else { kept }
     }
 
     /// Returns the tag's previous mark, and counts the change in `raises`.
-    fn raise(&self, tag: Tag, to: HybridTime, raises: &AtomicU32) -> HybridTime {
+    fn raise(&self, tag: Tag, to: HybridTime, raises: &AtomicU32, passes: &MarkPasses) -> HybridTime {
         let mut marks = self.marks.write();
         let before = marks.get(tag);
         if before < to {
-            marks.raise(tag, to);
+            marks.raise(tag, to, passes);
             self.latest.fetch_max(to.to_bits(), Ordering::AcqRel);
             // Count under the lock. Otherwise another invalidation could find the mark raised, and be acknowledged
             // while hits still skip it.
@@ -154,6 +271,20 @@ impl MarkBucket {
 impl StoreMarks {
     fn bucket(&self, tag: Tag) -> Option<&MarkBucket> {
         self.buckets.get()?.get(usize::from(tag.number()))
+    }
+
+    fn bucket_to_raise(&self, tag: Tag) -> &MarkBucket {
+        &self.buckets.get_or_init(|| (0..TAG_COUNT).map(|_| MarkBucket::default()).collect())[usize::from(tag.number())]
+    }
+
+    /// Returns whether a new entry may be stored. It may have missed the pass that removes what its marks invalidate.
+    #[inline]
+    pub(super) fn admits(&self, entry: &Entry) -> bool {
+        if matches!(self.implied, ImpliedTags::OfKey(_)) {
+            self.latest_load_start.fetch_max(entry.load_start().to_bits(), Ordering::Relaxed);
+            fence(Ordering::SeqCst);
+        }
+        !self.is_invalidated(entry)
     }
 
     /// Advances the invalidation time of a tag or of the store to `to`. If it is already that late, returns it as an
@@ -171,8 +302,7 @@ impl StoreMarks {
             }
             Mark::Tag(tag) => {
                 self.latest_of_tags.fetch_max(to.to_bits(), Ordering::AcqRel);
-                let buckets = self.buckets.get_or_init(|| (0..TAG_COUNT).map(|_| MarkBucket::default()).collect());
-                buckets[usize::from(tag.number())].raise(tag, to, &self.raises)
+                self.bucket_to_raise(tag).raise(tag, to, &self.raises, &self.passes)
             }
         };
         if before < to { Ok(()) } else { Err(before) }
@@ -183,7 +313,7 @@ impl StoreMarks {
             Mark::All => HybridTime::from_bits(self.all.load(Ordering::Acquire)),
             Mark::Tag(tag) => match Section::of_tag(tag) {
                 Some(section) => self.section_mark(section),
-                None => self.bucket(tag).map(|bucket| bucket.get(tag)).unwrap_or_default(),
+                None => self.bucket(tag).map(|bucket| bucket.get(tag, MarkReach::Kept)).unwrap_or_default(),
             },
         }
     }
@@ -218,7 +348,12 @@ impl StoreMarks {
     fn list_names(&self, number: Tag) -> Vec<(Mark, HybridTime)> {
         let Some(marks) = self.bucket(number).map(|bucket| bucket.marks.read()) else { return Vec::new() };
         let floor = (marks.floor != HybridTime::default()).then_some((Mark::Tag(number), marks.floor));
-        marks.named.iter().map(|(bits, to)| (Mark::Tag(number.with_fingerprint(*bits)), *to)).chain(floor).collect()
+        marks
+            .named
+            .iter()
+            .map(|mark| (Mark::Tag(number.with_fingerprint(mark.fingerprint)), mark.to))
+            .chain(floor)
+            .collect()
     }
 
     /// Returns true if the whole store, or the entry's section or one of its tags, was invalidated since its load started.
@@ -236,17 +371,24 @@ impl StoreMarks {
 
     #[inline(never)]
     fn is_invalidated_without_tags(&self, entry: &Entry) -> bool {
-        self.covers(None, entry.load_start()) || self.has_invalidated_section(entry.key(), entry.load_start())
+        self.covers(None, entry.load_start(), MarkReach::Kept)
+            || self.has_invalidated_section(entry.key(), entry.load_start())
     }
 
     #[inline(never)]
     fn is_invalidated_by_any_tag(&self, entry: &Entry) -> bool {
         entry.tags().is_some_and(|tags| self.has_invalidated_tag(entry, tags))
-            || self.has_invalidated_implied_tag(entry.key(), entry.has_value(), entry.load_start())
+            || self.has_invalidated_implied_tag(entry.key(), entry.has_value(), entry.load_start(), MarkReach::Kept)
     }
 
     #[inline(never)]
-    pub(super) fn has_invalidated_implied_tag(&self, key: &[u8], has_value: bool, load_start: HybridTime) -> bool {
+    pub(super) fn has_invalidated_implied_tag(
+        &self,
+        key: &[u8],
+        has_value: bool,
+        load_start: HybridTime,
+        reach: MarkReach,
+    ) -> bool {
         let latest = HybridTime::from_bits(self.latest_of_tags.load(Ordering::Acquire));
         if latest == HybridTime::default() || latest < load_start {
             return false;
@@ -254,27 +396,30 @@ impl StoreMarks {
         match &self.implied {
             ImpliedTags::None => false,
             ImpliedTags::AllIfNotFound => !has_value,
-            ImpliedTags::OfKey(tags) => tags.any(key, &|name| self.is_invalidated_by_tag(&[Tag::of(name)], load_start)),
+            ImpliedTags::OfKey(tags) => {
+                tags.any(key, &|name| self.is_invalidated_by_tag(&[Tag::of(name)], load_start, reach))
+            }
         }
     }
 
     /// Like [`is_invalidated`](Self::is_invalidated), for a value that is no longer stored.
-    pub(super) fn covers(&self, tags: Option<&[Tag]>, load_start: HybridTime) -> bool {
+    pub(super) fn covers(&self, tags: Option<&[Tag]>, load_start: HybridTime, reach: MarkReach) -> bool {
         let all = self.all.load(Ordering::Acquire);
         (all != 0 && load_start.to_bits() <= all)
-            || tags.is_some_and(|tags| self.is_invalidated_by_tag(tags, load_start))
+            || tags.is_some_and(|tags| self.is_invalidated_by_tag(tags, load_start, reach))
     }
 
     #[inline(never)]
     fn has_invalidated_tag(&self, entry: &Entry, tags: &[Tag]) -> bool {
-        let Some(last_check) = entry.tag_check() else { return self.is_invalidated_by_tag(tags, entry.load_start()) };
+        let compare = || self.is_invalidated_by_tag(tags, entry.load_start(), MarkReach::Kept);
+        let Some(last_check) = entry.tag_check() else { return compare() };
         // Read the count before the marks, so that a mark that rises during the comparison causes another one. The low
         // bit tells a stamp from the zero of a new entry. A stamp recurs only after 2^31 raises.
         let stamp = self.raises.load(Ordering::Acquire) << 1 | 1;
         if last_check.load(Ordering::Relaxed) == stamp {
             return false;
         }
-        let is_invalidated = self.is_invalidated_by_tag(tags, entry.load_start());
+        let is_invalidated = compare();
         if !is_invalidated {
             last_check.store(stamp, Ordering::Relaxed);
         }
@@ -282,13 +427,13 @@ impl StoreMarks {
     }
 
     #[inline]
-    fn is_invalidated_by_tag(&self, tags: &[Tag], load_start: HybridTime) -> bool {
+    fn is_invalidated_by_tag(&self, tags: &[Tag], load_start: HybridTime, reach: MarkReach) -> bool {
         let Some(buckets) = self.buckets.get() else { return false };
         let covers = |mark| mark != HybridTime::default() && load_start <= mark;
         tags.iter().any(|&tag| {
             buckets
                 .get(usize::from(tag.number()))
-                .is_some_and(|bucket| covers(bucket.latest()) && covers(bucket.get(tag)))
+                .is_some_and(|bucket| covers(bucket.latest()) && covers(bucket.get(tag, reach)))
         })
     }
 }
@@ -317,7 +462,7 @@ mod tests {
         assert!(!marks.is_invalidated(&entry));
         assert_eq!(entry.meta(), meta);
         // A mark that rises without being counted shows whether the tags are compared.
-        marks.bucket(tag(999)).unwrap().raise(tag(999), meta.load_start, &AtomicU32::new(0));
+        marks.bucket(tag(999)).unwrap().raise(tag(999), meta.load_start, &AtomicU32::new(0), &marks.passes);
         assert!(!marks.is_invalidated(&entry));
         marks.raise(Mark::Tag(tag(1_001)), meta.load_start).unwrap();
         assert!(marks.is_invalidated(&entry) && marks.is_invalidated(&entry));
@@ -353,7 +498,7 @@ mod tests {
         let name = |index: u64| number.with_fingerprint(u32::MAX - 1 - index as u32);
         (1..=1_000).for_each(|index| marks.raise(Mark::Tag(name(index)), time(index)).unwrap());
         assert_eq!(marks.list(number).len(), NAMES_PER_NUMBER_MAX);
-        assert!((1..=1_000).all(|index| marks.covers(Some(&[name(index)]), time(index))));
+        assert!((1..=1_000).all(|index| marks.covers(Some(&[name(index)]), time(index), MarkReach::Kept)));
         assert_eq!(marks.get(Mark::Tag(name(0))), time(1_001 - NAMES_PER_NUMBER_MAX as u64));
     }
 
@@ -364,7 +509,7 @@ mod tests {
         for (raised, carried) in [(name, number), (number, name)] {
             let marks = StoreMarks::default();
             marks.raise(Mark::Tag(raised), time).unwrap();
-            assert!(marks.covers(Some(&[carried]), time));
+            assert!(marks.covers(Some(&[carried]), time, MarkReach::Kept));
         }
     }
 }

@@ -88,7 +88,7 @@ use hash::{KeyHash, KeyHasher};
 pub use item::{ConditionalInsert, Hit, Inserted, Meta, Tier};
 pub(crate) use items::ItemTree;
 use marks::StoreMarks;
-pub(crate) use marks::{ImpliedTags, NAMES_PER_NUMBER_MAX};
+pub(crate) use marks::{ImpliedTags, MarkReach, NAMES_PER_NUMBER_KEPT, NAMES_PER_NUMBER_MAX};
 pub use marks::{KeyTags, Mark};
 use readers::Readers;
 use removal::SweepPosition;
@@ -407,9 +407,20 @@ impl MemoryStore {
 
     /// Returns whether a mark invalidates a value that is not stored here, and whose load started at `load_start`.
     pub(crate) fn is_invalidated(&self, key: &[u8], value: Option<&Value>, load_start: HybridTime) -> bool {
-        self.marks.covers(value.map(Value::tag_list), load_start)
+        self.is_invalidated_by(MarkReach::AlsoForgotten, key, value, load_start)
+    }
+
+    /// Like [`is_invalidated`](Self::is_invalidated), for the marks within `reach`.
+    pub(crate) fn is_invalidated_by(
+        &self,
+        reach: MarkReach,
+        key: &[u8],
+        value: Option<&Value>,
+        load_start: HybridTime,
+    ) -> bool {
+        self.marks.covers(value.map(Value::tag_list), load_start, reach)
             || self.marks.has_invalidated_section(key, load_start)
-            || self.marks.has_invalidated_implied_tag(key, value.is_some(), load_start)
+            || self.marks.has_invalidated_implied_tag(key, value.is_some(), load_start, reach)
     }
 
     /// Returns the time up to which the entries selected by `mark` are invalidated, or zero if they never were.

@@ -85,20 +85,29 @@ impl MemoryStore {
     }
 
     fn purge(&self, to_remove: impl Fn(Slot, Tier) -> bool, reason: EvictionReason) -> usize {
-        let reason = |entry: &Entry| to_remove(entry.slot(), entry.tier()).then_some(reason);
+        let removed = self.remove_all(|entry| to_remove(entry.slot(), entry.tier()).then_some(reason));
+        for shard_index in 0..self.shards.len() {
+            if let Some(expired) = self.lock(shard_index).expired() {
+                expired.forget_slots(|slot| to_remove(slot, Tier::Main));
+            }
+        }
+        self.purges.fetch_add(1, Ordering::AcqRel);
+        removed
+    }
+
+    /// Removes the entries for which `reason` returns `Some`, and returns how many.
+    pub(super) fn remove_all(&self, reason: impl Fn(&Entry) -> Option<EvictionReason> + Copy) -> usize {
         let mut total_removed = 0;
         for shard_index in 0..self.shards.len() {
+            // An insert that has begun is over after this.
+            drop(self.lock(shard_index));
             let mut next = Some(IndexCursor::default());
             while let Some(from) = next {
                 let step = self.remove_matching_step(shard_index, from, TOUCHED_MAX, reason);
                 total_removed += step.removed;
                 next = step.next;
             }
-            if let Some(expired) = self.lock(shard_index).expired() {
-                expired.forget_slots(|slot| to_remove(slot, Tier::Main));
-            }
         }
-        self.purges.fetch_add(1, Ordering::AcqRel);
         total_removed
     }
 

@@ -22,7 +22,7 @@ use slab::Slab;
 use super::{
     Entry, Policy, Tier,
     hash::KeyHash,
-    marks::StoreMarks,
+    marks::{MarkReach, StoreMarks},
     policy::{Miniature, is_put},
     value::tag::Tag,
 };
@@ -176,7 +176,7 @@ impl CapacitySimulation {
         let mut number = state.numbers.get(&hash).copied();
         if let Some(invalidated) = number.take_if(|number| {
             let key = &state.keys[*number as usize];
-            marks.covers(key.tags.as_deref(), key.load_start)
+            marks.covers(key.tags.as_deref(), key.load_start, MarkReach::Kept)
         }) {
             state.forget(invalidated);
         }
@@ -245,7 +245,7 @@ impl CapacitySimulation {
         state.sweep_position = if end == state.keys.capacity() { 0 } else { end };
         for number in start as u32..end as u32 {
             let Some(key) = state.keys.get(number as usize) else { continue };
-            let is_invalidated = marks.covers(key.tags.as_deref(), key.load_start);
+            let is_invalidated = marks.covers(key.tags.as_deref(), key.load_start, MarkReach::Kept);
             for miniature in &mut state.miniatures {
                 let Some(expiry) = miniature.fresh_until(number).map(|at| at + state.stale_window) else { continue };
                 if is_invalidated || expiry <= now {

@@ -40,6 +40,14 @@ rules! {
     T2Lapse,
     /// A node that is cut off from the listeners of a feed drops only its own entries.
     T3Alone,
+    /// A `sync` waits until the members have the decoder's reports.
+    T8Sync,
+    /// A member that has missed reports drops its entries.
+    T9Gap,
+    /// Marks are raised again if a member has entries with later timestamps.
+    T9Repeat,
+    /// A new decoder invalidates the group unless another has reported all commits before its subscription.
+    T9Vouch,
     /// A node with a quorum acknowledges no timestamp that is far beyond those that its peers have seen.
     V2Limit,
     /// A node that lost a slot during a write notifies the new owner before it acknowledges.

@@ -34,10 +34,10 @@ use crate::{
     locks::FENCE_MAX,
     message::{
         AbsenceReport, CarriedLock, CarriedLocks, ClaimResponse, ClaimWaiver, ControlCall, ControlMessage,
-        ControlReply, EntryPage, FeedStatus, Granted, HeldSlots, JournalIds, LockCall, LockReply, LogPosition,
-        MarksPage, PAGE_ENTRIES_MAX, PAGE_LEN, PastWrite, PeerError, PeerResponse, PeerWrite, ReceivedGet, RecordsPage,
-        RecordsReply, ReleasedState, RollEntry, SMALL_VALUE_LEN_MAX, ScanReply, ServedSlots, ServiceReport, SlotsClaim,
-        StopStatus, WatchCall, WriteOp,
+        ControlReply, EntryPage, FeedStatus, FollowAnswer, Granted, HeldSlots, JournalIds, LockCall, LockReply,
+        LogPosition, MarksPage, PAGE_ENTRIES_MAX, PAGE_LEN, PastWrite, PeerError, PeerResponse, PeerWrite, ReceivedGet,
+        RecordsPage, RecordsReply, ReleasedState, RollEntry, SMALL_VALUE_LEN_MAX, ScanReply, ServedSlots,
+        ServiceReport, SlotsClaim, StopStatus, WatchCall, WriteOp,
     },
     placement::{Slot, SlotSet},
     store::{Mark, TAG_COUNT, Tag},
@@ -124,6 +124,8 @@ impl ControlCallRecorder {
                 ControlCall::Records(_) => ControlReply::Records(RecordsReply::Done),
                 ControlCall::Roll(ref entries) => ControlReply::Roll(entries.clone()),
                 ControlCall::Feed { .. } => ControlReply::Feed(FeedStatus::default()),
+                ControlCall::Following(_) => ControlReply::Following(FollowAnswer::default()),
+                ControlCall::ReportChanges(_) => ControlReply::ChangesApplied { latest_load: HybridTime::default() },
                 ControlCall::Journals => {
                     ControlReply::Journals(JournalIds { own: sample_version(), members: [].into() })
                 }

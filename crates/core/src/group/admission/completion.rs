@@ -223,6 +223,7 @@ impl LoadCompleter {
             && (ttl != Some(Duration::ZERO) || role == LoadRole::Owner && must_revalidate(value.as_ref()))
             && self.journal.newest_version(key).is_none()
             && start.is_cacheable
+            && !self.cache.store().is_invalidated(key.as_bytes(), value.as_ref(), start.timestamp)
             && !self.origin.may_be_alias(key)
             && self.write_state.is_cacheable(key);
         let stored = keep && {

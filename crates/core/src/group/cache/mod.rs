@@ -52,7 +52,7 @@ use crate::{
     placement::{Slot, SlotSet},
     stats::{GroupStats, LoadErrorKind, Source},
     store::{EvictionRank, Hit, ImpliedTags, MemoryStore, Provenance, StoreConfig, Tier},
-    support::{Rule, is_enabled},
+    support::{Rule, is_enabled, spawn_blocking},
     types::HybridTime,
 };
 
@@ -314,6 +314,12 @@ impl LocalCache {
         self.store().is_invalidated(b"", Some(value), HybridTime::from_bits(reading))
     }
 
+    /// Returns how often the invalidation of a tag has had to cover other tags too (T1).
+    #[must_use]
+    pub fn mark_overflows(&self) -> u64 {
+        self.store.mark_overflows()
+    }
+
     /// Returns the main-tier entry for `key`, if any.
     pub(super) fn peek_main(&self, key: &Key) -> Option<Hit> {
         let hit = self.store.peek(key.as_bytes(), self.now())?;
@@ -327,13 +333,15 @@ impl LocalCache {
     /// Returns an entry as it travels to another node.
     pub(super) fn describe(&self, hit: &Hit, rank: Option<EvictionRank>, now: Moment) -> Option<PeerEntry> {
         let meta = hit.meta();
-        let ttl_left = (meta.fresh_until != Moment::NEVER).then(|| meta.fresh_until.since(now));
+        // A node without a lease may have missed invalidations that the receiver has had and forgotten (T8).
+        let fresh_until = if self.is_bypassed() { meta.fresh_until.min(now) } else { meta.fresh_until };
+        let ttl_left = (fresh_until != Moment::NEVER).then(|| fresh_until.since(now));
         let (version, load_start) = (meta.version, meta.load_start);
         Some(PeerEntry {
             key: Key::copy_from(hit.key()).ok()?,
             value: hit.clone().into_value(),
             meta: PeerMeta { version, age: self.age_of(load_start), ttl_left, load_start },
-            stale_for: now.since(meta.fresh_until),
+            stale_for: now.since(fresh_until),
             rank,
         })
     }
@@ -430,6 +438,14 @@ impl LocalCache {
     /// Drops all cached entries.
     pub(crate) fn clear_store(&self) {
         self.store.clear();
+    }
+
+    /// Drops this node's entries, and keeps the running fetches from adding any. Returns whether that has succeeded.
+    pub(super) async fn drop_all_entries(self: &Arc<Self>, reason: &str) -> bool {
+        tracing::info!(group = %self.name, "dropping this node's entries, because {reason}");
+        self.detach_all_flights();
+        let cache = self.clone();
+        spawn_blocking(move || cache.drop_slots(&Slot::all().collect())).await.is_ok()
     }
 
     /// Drops all cached entries in `slots`.

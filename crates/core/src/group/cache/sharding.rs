@@ -153,7 +153,7 @@ impl LocalCache {
         }
         for layout in KeyLayout::ALL.into_iter().filter(|layout| *layout != self.sharding.layout) {
             // This call changes nothing.
-            let probe = call::feed(layout.peer_name(&self.name), None);
+            let probe = call::feed(layout.peer_name(&self.name));
             match self.cluster.ask(member, probe, PROBE_INTERVAL).await {
                 Ok(_) => return Ok(Some(layout)),
                 Err(Refused(Refusal::NoGroup)) => {}

@@ -300,6 +300,10 @@ impl GroupCopies {
         self.0.backup.stores.copies.sweep_and_tally(now, entries_max)
     }
 
+    pub(super) fn store(&self) -> &crate::store::MemoryStore {
+        &self.0.backup.stores.copies
+    }
+
     /// Stops sending, and frees the copies that this node holds.
     pub(super) fn close(&self) {
         self.0.close();

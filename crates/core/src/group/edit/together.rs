@@ -24,7 +24,7 @@ use crate::{
         write::{StoreWrite, WriteBatch},
     },
     message::{Condition, EditCall, PeerWrite, WriteOp},
-    store::Meta,
+    store::{MarkReach, Meta},
 };
 
 /// The most keys in one edit. Their commit takes some tens of milliseconds.
@@ -273,7 +273,12 @@ impl<'p> JointEdit<'p, '_> {
         let is_absent = self.path.writes.holds_now(&read.key, Condition::IfAbsent);
         let Some(stored) = read.stored else { return false };
         is_absent
-            && !self.path.cache.store().is_invalidated(read.key.as_bytes(), read.value.as_ref(), stored.load_start)
+            && !self.path.cache.store().is_invalidated_by(
+                MarkReach::Kept,
+                read.key.as_bytes(),
+                read.value.as_ref(),
+                stored.load_start,
+            )
     }
 
     /// Checks the writes, and revokes the hot copies of their keys.

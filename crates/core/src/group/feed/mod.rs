@@ -11,40 +11,29 @@
 //! A peer that listens to another server shows that the origin has moved. The new listener then invalidates the group at
 //! once, and again when no node loads from the former server any more.
 //!
-//! The listeners to a [query's feed](crate::ports::query_feed) are chosen in the same way, among the nodes that have the
-//! same query. They also confirm to each node that it is current (`confirmations.rs`), which a node needs in order to
-//! serve from its cache (`query.rs`).
+//! A group that follows its [query](crate::ports::query_feed) has stricter guarantees, and its own module, `following/`.
 
-mod confirmations;
-mod query;
-mod report;
+mod backoff;
+mod counters;
+mod following;
 mod state;
-mod sync;
 
-use std::{
-    sync::{Arc, atomic::Ordering::Relaxed},
-    time::Duration,
-};
+use std::{sync::Arc, time::Duration};
 
-use futures_util::{StreamExt, TryStreamExt, future::join_all, stream::BoxStream};
+use futures_util::{StreamExt, future::join_all};
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
 
+pub(crate) use self::following::NodeFollower;
 use self::{
-    query::FollowedQuery,
+    backoff::FeedBackoff,
     state::{BEAT_INTERVAL, FeedPhase, FollowerState, REJOIN_TIME},
 };
-pub use self::{
-    report::{FeedCounters, FollowingReport},
-    state::FeedState,
-};
+pub use self::{counters::FeedCounters, following::FollowingReport, state::FeedState};
 use crate::{
     LoadError,
     message::FeedStatus,
     placement::Slot,
-    ports::{
-        change_feed::{ChangeFeed, Changed, MOVE_TIME_MAX},
-        query_feed::FeedEvent,
-    },
+    ports::change_feed::{ChangeFeed, Changed, Changes, MOVE_TIME_MAX},
     support::{Rule, is_enabled},
 };
 
@@ -60,18 +49,9 @@ const SUBSCRIBE_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a new listener asks again if only some peers answer. After a cut, the links return one by one.
 const RECONNECT_TIME: Duration = Duration::from_secs(1);
 
-/// The initial backoff before reconnecting to the feed, doubled on each failure.
-const BACKOFF_MIN: Duration = Duration::from_millis(100);
-const BACKOFF_MAX: Duration = Duration::from_secs(5);
-
-enum Feed<'a> {
-    Changes(Arc<dyn ChangeFeed>),
-    Query(&'a FollowedQuery),
-}
-
 struct FeedFollower<'a> {
     shared: &'a FeedState,
-    feed: Feed<'a>,
+    feed: Arc<dyn ChangeFeed>,
     state: Arc<FollowerState>,
     /// Whether the group follows another feed already. Peers report only on that one, so this node always listens.
     is_further: bool,
@@ -80,14 +60,14 @@ struct FeedFollower<'a> {
 impl FeedState {
     pub(super) async fn follow(&self, feed: Arc<dyn ChangeFeed>) -> ! {
         let state = Arc::default();
-        let is_further = self.query.is_some() || !self.register(&state);
-        FeedFollower { shared: self, feed: Feed::Changes(feed), state, is_further }.follow().await
+        let is_further = !self.register(&state);
+        FeedFollower { shared: self, feed, state, is_further }.follow().await
     }
 }
 
 impl FeedFollower<'_> {
     async fn follow(&self) -> ! {
-        let mut backoff = BACKOFF_MIN;
+        let mut backoff = FeedBackoff::default();
         loop {
             while self.is_outranked_by(|peer| peer.is_candidate).await {
                 *self.state.phase.lock() = FeedPhase::Idle;
@@ -97,14 +77,10 @@ impl FeedFollower<'_> {
             let result = self.listen().await;
             *self.state.phase.lock() = if result.is_ok() { FeedPhase::Idle } else { FeedPhase::Failed };
             if let Err(error) = result {
-                // Also log when the error changes, for example from a closed connection to a missing permission.
                 let error = error.to_string();
-                let logged = std::mem::replace(&mut *self.state.error.lock(), error.clone());
-                if backoff == BACKOFF_MIN || started.elapsed() > BACKOFF_MAX || error != logged {
-                    tracing::warn!(group = %self.shared.cache.name(), %error, "the origin's change feed is unavailable");
-                }
-                backoff = if started.elapsed() > BACKOFF_MAX { BACKOFF_MIN } else { (backoff * 2).min(BACKOFF_MAX) };
-                sleep(self.shared.cluster.jittered(backoff)).await;
+                self.state.error.lock().clone_from(&error);
+                let pause = backoff.after_failure(self.shared.cache.name(), started, error);
+                sleep(self.shared.cluster.jittered(pause)).await;
             }
         }
     }
@@ -112,11 +88,7 @@ impl FeedFollower<'_> {
     /// Returns whether [`LISTENERS`] of the peers that rank before this node have a status that `counts`.
     async fn is_outranked_by(&self, counts: fn(FeedStatus) -> bool) -> bool {
         let cluster = &self.shared.cluster;
-        let subject = match &self.feed {
-            Feed::Changes(_) => self.shared.cache.name(),
-            Feed::Query(query) => &query.database,
-        };
-        let rank = |name: &Arc<str>| (Slot::of(subject, name.as_bytes()), name.clone());
+        let rank = |name: &Arc<str>| (Slot::of(self.shared.cache.name(), name.as_bytes()), name.clone());
         let mut ahead: Vec<_> = cluster
             .view()
             .peers()
@@ -138,78 +110,43 @@ impl FeedFollower<'_> {
         false
     }
 
-    async fn wait_until_outranked(&self) {
-        while !self.is_outranked_by(|peer| peer.is_candidate).await {
-            sleep(BEAT_INTERVAL).await;
-        }
-    }
-
-    async fn subscribe(&self) -> Result<BoxStream<'static, Result<FeedEvent, LoadError>>, LoadError> {
-        let feed = match &self.feed {
-            Feed::Changes(feed) => feed,
-            Feed::Query(query) => return query.subscribe(&self.state).await,
-        };
-        let Ok(listening) = timeout(SUBSCRIBE_TIMEOUT, feed.listen_at_server()).await else {
+    async fn subscribe(&self) -> Result<Changes, LoadError> {
+        let Ok(listening) = timeout(SUBSCRIBE_TIMEOUT, self.feed.listen_at_server()).await else {
             return Err(format!("the origin did not answer within {SUBSCRIBE_TIMEOUT:?}").into());
         };
         let (changes, server) = listening?;
         *self.state.server.lock() = server;
-        Ok(changes.map_ok(|changed| FeedEvent::Changes { count: 1, scopes: vec![changed] }).boxed())
+        Ok(changes)
     }
 
-    fn apply(&self, event: FeedEvent) {
-        let FeedState { invalidations, counters, .. } = self.shared;
-        match (event, &self.feed) {
-            (FeedEvent::Changes { count, scopes }, feed) => {
-                counters.count(count, &scopes);
-                match feed {
-                    Feed::Changes(_) => scopes.into_iter().for_each(|changed| invalidations.queue_change(changed)),
-                    Feed::Query(_) => invalidations.queue_changes_as_marks(&scopes),
-                }
-            }
-            (FeedEvent::Current(as_of), Feed::Query(query)) if *self.state.phase.lock() == FeedPhase::Current => {
-                query.confirmations.add(as_of);
-            }
-            (FeedEvent::Current(_), _) => {}
-            (FeedEvent::Hazards(hazards), _) => *self.state.hazards.lock() = hazards,
-        }
+    /// `count` is the number of notifications that `changed` stands for.
+    fn apply(&self, count: u64, changed: Changed) {
+        self.shared.counters.count(count, std::slice::from_ref(&changed), None);
+        self.shared.invalidations.queue_change(changed);
     }
 
     fn invalidate_group(&self) {
-        self.apply(FeedEvent::Changes { count: 0, scopes: vec![Changed::Everything] });
+        self.apply(0, Changed::Everything);
     }
 
     /// Follows the feed until it fails or other nodes have taken over.
     async fn listen(&self) -> Result<(), LoadError> {
-        // After an outage, all nodes try at once, and each would hold one of the database's few slots while it waits.
-        let is_query = matches!(self.feed, Feed::Query(_));
-        let subscribed = tokio::select! {
-            biased;
-            subscribed = self.subscribe() => Some(subscribed),
-            () = self.wait_until_outranked(), if is_query => None,
-        };
-        self.state.is_subscribing.store(false, Relaxed);
-        let Some(mut events) = subscribed.transpose()? else { return Ok(()) };
+        let mut changes = self.subscribe().await?;
         let since = Instant::now();
         tracing::info!(group = %self.shared.cache.name(), "this node now follows the origin's change feed for the cluster");
         *self.state.phase.lock() = FeedPhase::Unvouched;
         self.state.beats.lock().clear();
         let replaced = async {
-            let has_moved = !self.is_further && matches!(self.feed, Feed::Changes(_)) && self.learn_of_move().await;
+            let has_moved = !self.is_further && self.learn_of_move().await;
             if self.is_further || has_moved || !self.is_vouched_for(since).await {
                 self.invalidate_group();
             }
             *self.state.phase.lock() = FeedPhase::Current;
-            if let Feed::Query(query) = self.feed {
-                query.hasten();
-            }
             while !self.is_outranked_by(|peer| peer.is_candidate && peer.lag.is_some()).await {
                 if since.elapsed() >= MOVE_TIME_MAX && self.state.former_server.lock().take().is_some() {
                     self.invalidate_group();
                 }
-                if let Feed::Changes(feed) = &self.feed {
-                    *self.state.blind_spot.lock() = feed.blind_spot();
-                }
+                *self.state.blind_spot.lock() = self.feed.blind_spot();
                 sleep(POLL_INTERVAL).await;
             }
             *self.state.former_server.lock() = None;
@@ -220,7 +157,7 @@ impl FeedFollower<'_> {
             tokio::select! {
                 biased;
                 () = &mut replaced => return Ok(()),
-                event = events.next() => self.apply(event.ok_or("the origin has closed the connection")??),
+                changed = changes.next() => self.apply(1, changed.ok_or("the origin has closed the connection")??),
                 // Only once all changes that have arrived are queued.
                 _ = beats.tick() => self.state.beat(),
             }
@@ -246,13 +183,11 @@ impl FeedFollower<'_> {
         loop {
             let listened = since.elapsed();
             let round = self.shared.ask_peers().await;
-            let own_server = self.state.server.lock().get();
-            let can_vouch = |peer: &&FeedStatus| matches!(self.feed, Feed::Changes(_)) || peer.server == own_server;
-            let lag = round.statuses.iter().filter(can_vouch).filter_map(|peer| peer.lag).min();
+            let lag = round.statuses.iter().filter_map(|peer| peer.lag).min();
             let may_lack_listener =
                 lag.is_none() && round.lacks_members && self.shared.cache.has_origin() && is_enabled(Rule::T3Alone);
             if may_lack_listener && !has_dropped_entries {
-                if !self.shared.drop_own_entries("it can't reach the feed's listeners").await {
+                if !self.shared.cache.drop_all_entries("it can't reach the feed's listeners").await {
                     return false;
                 }
                 has_dropped_entries = true;

@@ -13,21 +13,22 @@ use futures_util::StreamExt;
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 
-use super::{FeedCounters, query::FollowedQuery};
+use super::{
+    FeedCounters, FollowingReport, NodeFollower,
+    following::{FollowedQuery, previous_release},
+};
 use crate::{
-    Error,
+    Error, ErrorKind,
     cluster::{
         CallFailure::{Gone, Refused, Unanswered},
         Cluster,
     },
     group::{cache::LocalCache, invalidation::InvalidationPath, parts::GroupParts},
     message::{FeedStatus, call},
-    placement::Slot,
     ports::{
         change_feed::{FeedServer, SILENCE_MAX},
         query_feed::QueryHazard,
     },
-    support::spawn_blocking,
 };
 
 /// How long a peer has to answer. A silent one counts as not listening.
@@ -54,8 +55,6 @@ pub(super) struct FeedRound {
 #[derive(Default)]
 pub(super) struct FollowerState {
     pub(super) phase: Mutex<FeedPhase>,
-    /// Whether the node is waiting for a subscription to a query's feed, which may take long.
-    pub(super) is_subscribing: AtomicBool,
     /// Why the last subscription failed.
     pub(super) error: Mutex<String>,
     /// The last beats of the present subscription. Counting them leaves out any time for which the process was paused.
@@ -65,7 +64,6 @@ pub(super) struct FollowerState {
     pub(super) former_server: Mutex<Option<u64>>,
     /// The feed's latest [blind spot](crate::changes::ChangeFeed::blind_spot).
     pub(super) blind_spot: Mutex<Option<String>>,
-    pub(super) hazards: Mutex<Vec<QueryHazard>>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Default)]
@@ -101,42 +99,50 @@ pub struct FeedState {
     pub(super) cluster: Arc<Cluster>,
     pub(super) cache: Arc<LocalCache>,
     pub(super) invalidations: Arc<InvalidationPath>,
-    pub(super) counters: FeedCounters,
+    pub(super) counters: Arc<FeedCounters>,
     /// Set if the group follows its origin's query.
-    pub(super) query: Option<FollowedQuery>,
+    query: Option<Arc<FollowedQuery>>,
     follower: Mutex<Weak<FollowerState>>,
     is_leaving: AtomicBool,
 }
 
 impl FeedState {
-    pub(in crate::group) fn new(parts: &GroupParts, invalidations: &Arc<InvalidationPath>) -> Self {
+    pub(in crate::group) fn new(
+        parts: &GroupParts,
+        invalidations: &Arc<InvalidationPath>,
+        follower: &Arc<NodeFollower>,
+    ) -> Self {
+        let counters = Arc::default();
         Self {
             cluster: parts.cluster.clone(),
             cache: parts.cache.clone(),
             invalidations: invalidations.clone(),
-            counters: FeedCounters::default(),
-            query: FollowedQuery::of(parts, &invalidations.courier),
+            query: FollowedQuery::start(parts, follower, &counters),
+            counters,
             follower: Mutex::default(),
             is_leaving: AtomicBool::default(),
         }
     }
 
-    pub(super) fn follower(&self) -> Option<Arc<FollowerState>> {
+    pub(in crate::group) fn close(&self) {
+        self.query.iter().for_each(FollowedQuery::close);
+    }
+
+    fn follower(&self) -> Option<Arc<FollowerState>> {
         self.follower.lock().upgrade()
     }
 
-    /// Returns whether this node is subscribed to the origin's change feed, or `None` unless it
-    /// [follows](crate::Group::follow_feed) one. Two nodes of a healthy cluster are subscribed.
+    /// Returns whether this node is subscribed to the origin's changes, or `None` unless the group follows its query or
+    /// [a feed](crate::Group::follow_feed). Two nodes of a healthy cluster are subscribed.
     pub fn is_connected(&self) -> Option<bool> {
-        Some(matches!(*self.follower()?.phase.lock(), FeedPhase::Unvouched | FeedPhase::Current))
+        let of_feed = || Some(matches!(*self.follower()?.phase.lock(), FeedPhase::Unvouched | FeedPhase::Current));
+        self.query.as_ref().map(|query| query.is_connected()).or_else(of_feed)
     }
 
-    /// Returns why this node can't follow the origin's change feed although it should.
+    /// Returns why this node can't follow the origin's changes although it should.
     pub fn failure(&self) -> Option<String> {
-        let follower = self.follower()?;
-        let query = self.query.as_ref().filter(|_| follower.is_subscribing.load(Relaxed));
-        let error = || (*follower.phase.lock() == FeedPhase::Failed).then(|| follower.error.lock().clone());
-        query.and_then(FollowedQuery::obstacle).or_else(error)
+        let failed = self.follower().filter(|follower| *follower.phase.lock() == FeedPhase::Failed);
+        self.query.as_ref().and_then(|query| query.failure()).or_else(|| Some(failed?.error.lock().clone()))
     }
 
     /// Returns why the feed that this node listens to seems to miss changes.
@@ -146,42 +152,40 @@ impl FeedState {
 
     /// Returns what is wrong with the tables of the query that this node listens to.
     pub fn hazards(&self) -> Vec<QueryHazard> {
-        let listener = self.follower().filter(|follower| *follower.phase.lock() == FeedPhase::Current);
-        listener.map(|listener| listener.hazards.lock().clone()).unwrap_or_default()
+        self.query.as_ref().map(|query| query.hazards()).unwrap_or_default()
     }
 
-    pub(super) fn query_id(&self) -> Option<u64> {
-        self.query.as_ref().map(|query| query.id)
+    /// Returns `None` unless the group follows its origin's query.
+    pub fn following(&self) -> Option<FollowingReport> {
+        self.query.as_ref().map(|query| query.report())
     }
 
-    /// Answers a peer whose group follows `query`. A listener to one feed is of no use to a node with another.
-    pub(crate) async fn answer(&self, asker: &str, query: Option<u64>, syncs: bool) -> Result<FeedStatus, Error> {
-        if query != self.query_id() {
-            return Ok(FeedStatus { query: self.query_id(), ..FeedStatus::default() });
-        }
-        if syncs { self.apply_earlier_commits(asker).await } else { Ok(self.status_for(asker)) }
+    /// Returns `None` unless the group has a feed.
+    #[must_use]
+    pub fn counters(&self) -> Option<&FeedCounters> {
+        self.is_connected().map(|_| &*self.counters)
     }
 
-    pub(super) fn status_for(&self, asker: &str) -> FeedStatus {
-        let query = self.query_id();
-        let Some(follower) = self.follower() else { return FeedStatus { query, ..FeedStatus::default() } };
+    pub(in crate::group) async fn sync(&self, timeout: Duration) -> Result<(), Error> {
+        let message = "the group does not follow its origin: set follow = true on a PostgreSQL origin";
+        self.query.as_ref().ok_or_else(|| Error::new(ErrorKind::Invalid, message))?.sync(timeout).await
+    }
+
+    /// Only a node of the previous release names a `query`.
+    pub(crate) fn answer(&self, query: Option<u64>) -> FeedStatus {
+        if query.is_some() { previous_release::feed_status(self.query.as_ref().map(|it| it.id)) } else { self.status() }
+    }
+
+    fn status(&self) -> FeedStatus {
+        let Some(follower) = self.follower() else { return FeedStatus::default() };
         let phase = *follower.phase.lock();
         let server = follower.former_server.lock().or_else(|| follower.server.lock().get());
         let is_current = phase == FeedPhase::Current;
-        let confirmations = self.query.as_ref().map(|query| &query.confirmations);
-        let lag = || match confirmations {
-            Some(confirmations) => confirmations.age_for(None).unwrap_or(Duration::MAX),
-            None => follower.lag(&self.invalidations),
-        };
-        // Invalidations go only to the members.
-        let is_member = asker == &**self.cluster.name() || self.cluster.view().lists(asker);
         FeedStatus {
-            is_candidate: (phase != FeedPhase::Failed || follower.is_subscribing.load(Relaxed))
-                && !self.is_leaving.load(Relaxed),
-            lag: is_current.then(lag),
+            is_candidate: phase != FeedPhase::Failed && !self.is_leaving.load(Relaxed),
+            lag: is_current.then(|| follower.lag(&self.invalidations)),
             server: server.filter(|_| is_current),
-            query,
-            confirmed: confirmations.filter(|_| is_current && is_member).and_then(|it| it.age_for(Some(asker))),
+            ..FeedStatus::default()
         }
     }
 
@@ -199,7 +203,10 @@ impl FeedState {
     /// vouch.
     pub async fn hand_over(&self) {
         self.is_leaving.store(true, Relaxed);
-        while self.status_for(self.cluster.name()).lag.is_some() {
+        if let Some(query) = &self.query {
+            query.hand_over().await;
+        }
+        while self.status().lag.is_some() {
             let successors: Vec<_> =
                 self.ask_peers().await.statuses.into_iter().filter(|peer| peer.is_candidate).collect();
             if successors.is_empty() || successors.iter().any(|peer| peer.lag.is_some()) {
@@ -212,12 +219,12 @@ impl FeedState {
     pub(super) async fn ask_peers(&self) -> FeedRound {
         let mut round =
             FeedRound { statuses: Vec::new(), lacks_members: self.cluster.misses_member(), is_in_touch: false };
-        let call = call::feed(self.cache.name().clone(), self.query_id());
+        let call = call::feed(self.cache.name().clone());
         let mut replies = self.cluster.ask_all(self.cluster.view().peer_names(), call, CALL_TIMEOUT);
         while let Some((_, reply)) = replies.next().await {
             match reply {
-                Ok(status) if status.query == self.query_id() => round.statuses.push(status),
-                Ok(_) | Err(Refused(_)) => {}
+                Ok(status) => round.statuses.push(status),
+                Err(Refused(_)) => {}
                 Err(Gone(_)) => continue,
                 Err(Unanswered(_)) => {
                     round.lacks_members = true;
@@ -232,16 +239,6 @@ impl FeedState {
     }
 
     pub(super) async fn peer_status(&self, peer: Arc<str>) -> FeedStatus {
-        let call = call::feed(self.cache.name().clone(), self.query_id());
-        let status = self.cluster.ask(&peer, call, CALL_TIMEOUT).await.ok();
-        status.filter(|status| status.query == self.query_id()).unwrap_or_default()
-    }
-
-    /// Returns whether that has succeeded.
-    pub(super) async fn drop_own_entries(&self, reason: &str) -> bool {
-        let cache = self.cache.clone();
-        tracing::info!(group = %cache.name(), "dropping this node's entries, because {reason}");
-        cache.detach_all_flights();
-        spawn_blocking(move || cache.drop_slots(&Slot::all().collect())).await.is_ok()
+        self.cluster.ask(&peer, call::feed(self.cache.name().clone()), CALL_TIMEOUT).await.unwrap_or_default()
     }
 }

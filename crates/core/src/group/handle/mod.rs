@@ -17,7 +17,7 @@ use super::{
     config::GroupConfig,
     copies::GroupCopies,
     edit::EditPath,
-    feed::FeedState,
+    feed::{FeedState, NodeFollower},
     fill::FillPath,
     flush::FlushPath,
     healer::SplitHealer,
@@ -68,7 +68,7 @@ pub(crate) struct GroupPaths {
     server: Arc<GetServer>,
     edits: Arc<EditPath>,
     flushes: Arc<FlushPath>,
-    feed: Arc<FeedState>,
+    feed: FeedState,
     pub(crate) scanner: KeyScanner,
     pub(crate) ticket_calls: Arc<TicketCalls>,
     substitutes: Arc<Substitutes>,
@@ -77,7 +77,7 @@ pub(crate) struct GroupPaths {
 }
 
 impl GroupPaths {
-    fn new(host: &GroupHost, parts: &GroupParts) -> Self {
+    fn new(host: &GroupHost, parts: &GroupParts, follower: &Arc<NodeFollower>) -> Self {
         let reads = Arc::new(ReadPath::new(parts, LoadLocks::new(host, &parts.cache, &parts.moves)));
         let writes = Arc::new(WritePath::new(parts));
         let invalidations = Arc::new(InvalidationPath::new(parts, &reads, &writes));
@@ -86,7 +86,7 @@ impl GroupPaths {
             server: Arc::new(GetServer::new(parts, &reads)),
             edits: Arc::new(EditPath::new(parts, &reads, &writes, &host.editors)),
             flushes: Arc::new(FlushPath::new(parts, &reads, &invalidations)),
-            feed: Arc::new(FeedState::new(parts, &invalidations)),
+            feed: FeedState::new(parts, &invalidations, follower),
             scanner: KeyScanner::new(parts),
             substitutes: Arc::new(Substitutes::new(parts, &reads, &ticket_calls)),
             fills: (!parts.cache.has_origin()).then(|| Arc::new(FillPath::new(parts, &reads, &writes, &ticket_calls))),
@@ -101,14 +101,14 @@ impl GroupPaths {
 impl Group {
     pub(crate) fn new(
         host: &GroupHost,
+        follower: &Arc<NodeFollower>,
         name: Arc<str>,
         config: GroupConfig,
         loader: Option<Arc<dyn Loader>>,
         writes: GroupWriteMode,
     ) -> Self {
         let parts = GroupParts::new(host, name, config, loader, writes);
-        let paths = GroupPaths::new(host, &parts);
-        paths.feed.start();
+        let paths = GroupPaths::new(host, &parts, follower);
         Self(Arc::new(GroupInner { parts, paths }))
     }
 

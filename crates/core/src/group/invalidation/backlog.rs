@@ -42,8 +42,6 @@ pub(super) struct Invalidation {
     pub(super) stand_ins_expire_at: Instant,
     /// In a strong group, until when the first attempt can still remove a value, so that no repeat may begin (T6).
     pub(super) repeat_after: Option<Instant>,
-    /// The members that have raised its marks.
-    pub(super) reached: BTreeSet<Arc<str>>,
 }
 
 impl Invalidation {
@@ -55,7 +53,6 @@ impl Invalidation {
         self.is_repeat &= other.is_repeat;
         self.stand_ins_expire_at = self.stand_ins_expire_at.max(other.stand_ins_expire_at);
         self.repeat_after = self.repeat_after.max(other.repeat_after);
-        self.reached.retain(|member| other.reached.contains(member));
         left_over
     }
 }
@@ -81,13 +78,6 @@ pub struct BacklogStats {
     pub age: Duration,
     /// Whether the node refuses new ones.
     pub is_full: bool,
-}
-
-/// An invalidation that has not reached a member yet.
-#[derive(Clone, Copy)]
-pub(in crate::group) struct MissedInvalidation {
-    pub(in crate::group) number: u64,
-    pub(in crate::group) accepted_at: Instant,
 }
 
 #[derive(Default)]
@@ -150,26 +140,6 @@ impl Backlog {
 
     pub(super) fn all(&self) -> impl Iterator<Item = &Invalidation> {
         self.under_way.values().chain(self.queues.values().flat_map(|queue| queue.by_target.values()))
-    }
-
-    /// Returns the number of the latest invalidation.
-    pub(super) fn last_number(&self) -> u64 {
-        self.next_number
-    }
-
-    /// Records whom a failed attempt has reached, while its worker rests.
-    pub(super) fn note_attempt(&mut self, attempted: &Invalidation) {
-        if let Some(known) = self.under_way.get_mut(&attempted.number) {
-            known.reached.clone_from(&attempted.reached);
-        }
-    }
-
-    /// Returns the first invalidation of marks that `member` may lack, or that any member may if that is `None`.
-    pub(super) fn first_missed_by(&self, member: Option<&str>) -> Option<MissedInvalidation> {
-        let marks = self.all().filter(|it| matches!(it.target, InvalidationTarget::Marks(_)));
-        let missed = marks.filter(|it| member.is_none_or(|member| !it.reached.contains(member)));
-        let number = missed.map(|it| it.number).min()?;
-        Some(MissedInvalidation { number, accepted_at: *self.unfinished.get(&number)? })
     }
 
     pub(super) fn is_full(&self) -> bool {

@@ -1,7 +1,6 @@
 //! [`InvalidationCourier`] makes the attempts at a group's invalidations, and repeats those in the backlog (T5).
 
 use std::{
-    collections::BTreeSet,
     mem,
     sync::{
         Arc,
@@ -11,14 +10,11 @@ use std::{
 };
 
 use parking_lot::Mutex;
-use tokio::{
-    sync::Notify,
-    time::{Instant, sleep, sleep_until},
-};
+use tokio::time::{Instant, sleep, sleep_until};
 
 use super::{
     FIRST_ATTEMPT_TIME,
-    backlog::{Backlog, BacklogStats, Destination, Invalidation, MissedInvalidation},
+    backlog::{Backlog, BacklogStats, Destination, Invalidation},
     backlog_full_error,
     keys::{InvalidationOutcome, KeyInvalidator, KeyRemoval},
 };
@@ -55,8 +51,6 @@ pub struct InvalidationCourier {
     marks: Arc<GroupMarks>,
     keys: KeyInvalidator,
     backlog: Mutex<Backlog>,
-    /// Notified when an invalidation has reached more members.
-    pub(in crate::group) progress: Notify,
     warned_at: Mutex<Option<Instant>>,
     is_closed: AtomicBool,
 }
@@ -69,7 +63,6 @@ impl InvalidationCourier {
             marks: parts.marks.clone(),
             keys,
             backlog: Mutex::default(),
-            progress: Notify::new(),
             warned_at: Mutex::default(),
             is_closed: AtomicBool::default(),
         }
@@ -79,16 +72,6 @@ impl InvalidationCourier {
     pub fn stats(&self) -> BacklogStats {
         let stats = self.backlog.lock().stats();
         BacklogStats { is_full: stats.is_full && !self.may_drop_group(), ..stats }
-    }
-
-    /// Returns the number of the latest invalidation. Numbers rise in the order of acceptance.
-    pub(in crate::group) fn last_number(&self) -> u64 {
-        self.backlog.lock().last_number()
-    }
-
-    /// Returns the first invalidation of marks that `member` may lack, or that any member may if that is `None`.
-    pub(in crate::group) fn first_missed_by(&self, member: Option<&str>) -> Option<MissedInvalidation> {
-        self.backlog.lock().first_missed_by(member)
     }
 
     /// Waits until the invalidations so far are delivered, or until `deadline`. Returns how many are left.
@@ -127,13 +110,11 @@ impl InvalidationCourier {
             is_repeat: false,
             stand_ins_expire_at,
             repeat_after: None,
-            reached: BTreeSet::new(),
         })
     }
 
     pub(super) fn finish(&self, invalidation: &Invalidation) {
         self.backlog.lock().finish(invalidation.number);
-        self.progress.notify_waiters();
     }
 
     pub(super) async fn attempt(
@@ -152,7 +133,7 @@ impl InvalidationCourier {
         let key = match &invalidation.target {
             InvalidationTarget::Key(key) => key,
             InvalidationTarget::Marks(marks) => {
-                self.marks.try_invalidate(marks, cutoff, is_repeat, &mut invalidation.reached, deadline).await?;
+                self.marks.try_invalidate(marks, cutoff, is_repeat, deadline).await?;
                 return Ok(InvalidationOutcome::Applied(None));
             }
         };
@@ -224,8 +205,6 @@ impl InvalidationCourier {
                 // No caller is left to judge an error, so only a request that can never succeed is given up.
                 Err(error) if error.refusal() != Some(Refusal::Unsupported) => {
                     self.warn(&error);
-                    self.backlog.lock().note_attempt(&invalidation);
-                    self.progress.notify_waiters();
                     sleep(self.cluster.jittered(REPEAT_DELAY)).await;
                     self.queue(invalidation);
                 }

@@ -215,18 +215,6 @@ impl InvalidationPath {
         self.courier.queue(self.courier.accept(target));
     }
 
-    /// Like [`queue_change`](Self::queue_change), for a group whose keys are tags too. Unlike keys, tags share messages.
-    pub(super) fn queue_changes_as_marks(&self, changes: &[Changed]) {
-        let to_mark = |changed: &Changed| match changed {
-            Changed::Key(key) => Mark::Tag(Tag::of(key.as_bytes())),
-            Changed::Tag(name) => Mark::Tag(Tag::of(name)),
-            Changed::Everything => Mark::All,
-        };
-        for changes in changes.chunks(MARKS_AT_ONCE_MAX) {
-            self.courier.queue(self.courier.accept(InvalidationTarget::Marks(changes.iter().map(to_mark).collect())));
-        }
-    }
-
     fn accept(&self, target: InvalidationTarget) -> Result<AwaitedInvalidation<'_>, Error> {
         if self.courier.stats().is_full {
             return Err(backlog_full_error());

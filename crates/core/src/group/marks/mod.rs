@@ -16,7 +16,7 @@
 mod cutoff;
 
 use std::{
-    collections::BTreeSet,
+    collections::BTreeMap,
     sync::{
         Arc,
         atomic::{AtomicBool, AtomicU64, Ordering},
@@ -38,7 +38,7 @@ use crate::{
     },
     message::{Call, ControlReply, MARKS_MAX, MarksPage, call},
     ownership::Authority,
-    store::{Mark, NAMES_PER_NUMBER_MAX, TAG_COUNT, Tag, section::Section},
+    store::{Mark, NAMES_PER_NUMBER_KEPT, NAMES_PER_NUMBER_MAX, TAG_COUNT, Tag, section::Section},
     types::{HybridTime, Refusal},
 };
 
@@ -60,6 +60,8 @@ pub(crate) struct GroupMarks {
     epoch: AtomicU64,
     /// Held while marks are raised, so that a mark which is found raised has also sealed the loads.
     raising: Mutex<()>,
+    /// No load of this node has begun before this time.
+    opened_at: HybridTime,
 }
 
 impl GroupMarks {
@@ -72,18 +74,17 @@ impl GroupMarks {
             is_frozen: AtomicBool::default(),
             epoch: AtomicU64::default(),
             raising: Mutex::default(),
+            opened_at: host.cluster.identity().reading(),
         }
     }
 
     /// Makes one attempt to invalidate the tags or the group that `marks` stand for on every member, including this
     /// node. The members that respond apply it even if others don't, so that a dead one keeps no stale values alive.
-    /// They are added to `reached`.
     pub(super) async fn try_invalidate(
         &self,
         marks: &[Mark],
         cutoff: &mut Cutoff,
         is_repeat: bool,
-        reached: &mut BTreeSet<Arc<str>>,
         deadline: Instant,
     ) -> Result<(), Error> {
         if !self.cluster.can_broadcast_marks() {
@@ -97,11 +98,9 @@ impl GroupMarks {
         let clock_deadline = deadline - deadline.saturating_duration_since(Instant::now()) / 2;
         let mut unheard = self.settle_cutoff(&view, cutoff, is_repeat, clock_deadline).await;
         let to = cutoff.time;
-        self.raise_locally(marks.iter().map(|mark| (*mark, to)));
+        self.raise_to(marks, to);
         let call = call::raise(self.cache.peer_name().clone(), marks.to_vec(), to);
         unheard.extend(self.broadcast(&view, deadline, call, |()| true).await);
-        reached.extend(view.peer_names().into_iter().filter(|peer| !unheard.contains(peer)));
-        reached.insert(self.cluster.name().clone());
         check_all_heard(&unheard)?;
         // Unlike a load, this exchange ensures that a scan that starts later sees the raised marks.
         if self.is_frozen.fetch_or(false, Ordering::AcqRel) {
@@ -205,7 +204,7 @@ impl GroupMarks {
     pub(crate) fn confirm_invalidation(&self, marks: &[Mark], to: HybridTime) -> Result<(), Error> {
         // Advance the clock first, so that new loads start after the mark.
         self.cluster.identity().observe(to)?;
-        self.raise_locally(marks.iter().map(|mark| (*mark, to)));
+        self.raise_to(marks, to);
         let Some((removed, _)) = self.removed_owner() else { return Ok(()) };
         Err(Error::new(ErrorKind::Indeterminate, format!("removed node {removed:?} may still serve its keys")))
     }
@@ -237,6 +236,16 @@ impl GroupMarks {
             }
         }
         unheard
+    }
+
+    /// Raises marks on this node, to a time that its clock must have passed.
+    pub(super) fn raise_to(&self, marks: &[Mark], to: HybridTime) {
+        self.raise_locally(marks.iter().map(|mark| (*mark, to)));
+    }
+
+    /// Returns the latest start of a load among the entries that this node has had, if their tags follow from their keys.
+    pub(super) fn latest_load_start(&self) -> HybridTime {
+        self.cache.store().latest_load_start()
     }
 
     /// Raises local marks to times that this node's clock must have passed. Loads in flight continue, but a get that
@@ -321,6 +330,31 @@ impl GroupMarks {
         Ok(())
     }
 
+    /// Like [`merge`](Self::merge), for a page of a running peer.
+    ///
+    /// A peer that has a full set of marks for a tag number may have forgotten older ones. If most of that set is news, this
+    /// node has been away for long, and may have missed those too.
+    fn merge_page(&self, marks: &[(Mark, HybridTime)]) -> Result<(), Error> {
+        let store = self.cache.store();
+        let mut by_number = BTreeMap::<_, Vec<_>>::new();
+        for (mark, to) in marks {
+            if let Mark::Tag(tag) = mark {
+                by_number.entry(tag.number()).or_default().push((*tag, *to));
+            }
+        }
+        for names in by_number.values().filter(|names| names.len() >= NAMES_PER_NUMBER_KEPT) {
+            let news = names.iter().filter(|(tag, _)| !store.has_named_mark(*tag)).count();
+            if let Some((tag, oldest)) = names.iter().copied().min_by_key(|(_, to)| *to)
+                && news > names.len() / 2
+                && self.opened_at <= oldest
+            {
+                self.cluster.identity().observe(oldest)?;
+                store.assume_missed_marks(tag, oldest);
+            }
+        }
+        self.merge(marks)
+    }
+
     /// Merges a page of a peer's marks and returns a page of this node's.
     pub(crate) fn exchange(
         &self,
@@ -328,7 +362,7 @@ impl GroupMarks {
         page: u16,
         since: HybridTime,
     ) -> Result<ControlReply, Error> {
-        self.merge(marks)?;
+        self.merge_page(marks)?;
         let (marks, next_page) = self.mark_page(page, since);
         Ok(ControlReply::Marks(MarksPage { marks, next_page }))
     }
@@ -344,6 +378,11 @@ impl GroupMarks {
         self.exchange_recent_with(member, HybridTime::default()).await
     }
 
+    /// Like [`exchange_with`](Self::exchange_with), but leaves out the marks that the group has fetched when it opened.
+    pub(super) async fn catch_up_with(&self, member: &str) -> bool {
+        self.exchange_recent_with(member, self.opened_at).await
+    }
+
     /// Like [`exchange_with`](Self::exchange_with), but may leave out the marks that are older than `since`.
     pub(super) async fn exchange_recent_with(&self, member: &str, since: HybridTime) -> bool {
         let (mut ours, mut theirs) = (0, 0);
@@ -352,7 +391,7 @@ impl GroupMarks {
             let call = call::marks(self.cache.peer_name().clone(), marks, theirs, since);
             match self.cluster.ask(member, call, CALL_TIMEOUT).await {
                 Ok(MarksPage { marks, next_page }) if next_page.is_none_or(|next| next > theirs) => {
-                    if self.merge(&marks).is_err() {
+                    if self.merge_page(&marks).is_err() {
                         return false;
                     }
                     (ours, theirs) = (our_next_page.unwrap_or(TAG_COUNT), next_page.unwrap_or(TAG_COUNT));

@@ -39,7 +39,7 @@ use crate::{
     message::{CopyLabel, EntryPage, PageRequest, PeerEntry, PeerMeta},
     ownership::{Authority, SlotGate, SlotOwnership},
     placement::{Slot, SlotSet, SlotsBy},
-    store::{ConditionalInsert, EvictionRank, Meta, Provenance, Tier},
+    store::{ConditionalInsert, EvictionRank, MarkReach, Meta, Provenance, Tier},
     types::HybridTime,
 };
 
@@ -309,7 +309,8 @@ impl GroupMoves {
     /// Returns whether an invalidation that reached this node before it reached the sender applies to `entry`. It may
     /// be acknowledged while the entry is in transit, and later callers may join the flight that waits for it (T1).
     pub(super) fn is_invalidated_here(&self, entry: &PeerEntry, as_of: Moment) -> bool {
-        self.cache.store().is_invalidated(
+        self.cache.store().is_invalidated_by(
+            MarkReach::Kept,
             entry.key.as_bytes(),
             entry.value.as_ref(),
             self.load_start_of(&entry.meta, as_of),

@@ -47,6 +47,33 @@ async fn assert_gone(cluster: &Cluster, key: &str) {
 }
 
 #[tokio::test(start_paused = true)]
+async fn other_tags_remove_no_entry_unless_they_come_faster_than_the_passes() {
+    let cluster = Cluster::of(2).start().await;
+    let [kept, invalidated] = cluster.keys_owned_by(0, 2).try_into().unwrap();
+    put(&cluster, &kept, &["kept"]).await;
+    put(&cluster, &invalidated, &["invalidated"]).await;
+    cluster.groups[0].invalidate_tags(&["invalidated"], TIMEOUT).await.unwrap();
+    // These share their numbers with the two tags, as one in 4,096 does.
+    let raise = async |fingerprints: std::ops::Range<u32>| {
+        let numbers = ["kept", "invalidated"].map(|name| Tag::of(name.as_bytes()));
+        let marks = fingerprints.flat_map(|bits| numbers.map(|tag| Mark::Tag(tag.with_fingerprint(!bits)))).collect();
+        let to = cluster.nodes[0].identity().next_version().reading();
+        deliver(&cluster, 1, 0, ControlCall::Raise { group: "g".into(), marks, to }).await;
+    };
+    for round in 1..=25 {
+        raise(40 * round..40 * (round + 1)).await;
+        cluster.groups[0].parts().sweep(0);
+        sleep(2 * SECOND).await;
+    }
+    assert_gone(&cluster, &invalidated).await;
+    assert_eq!((has_value(&cluster, 0, &kept).await, cluster.groups[0].cache().mark_overflows()), (true, 0));
+
+    raise(2_000..2_200).await;
+    assert_gone(&cluster, &kept).await;
+    assert!(cluster.groups[0].cache().mark_overflows() > 0);
+}
+
+#[tokio::test(start_paused = true)]
 async fn tag_invalidation_drops_only_tagged_entries_on_every_node() {
     let cluster = Cluster::of(3).start().await;
     for number in 0..30 {

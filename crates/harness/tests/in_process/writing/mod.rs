@@ -5,6 +5,7 @@ mod changes;
 pub(crate) mod corrected_clocks;
 mod down_members;
 mod edits;
+mod following;
 pub(crate) mod marks;
 pub(crate) mod read_back;
 mod repeated_invalidations;

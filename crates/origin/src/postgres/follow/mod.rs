@@ -26,10 +26,10 @@ mod stream;
 
 use std::sync::Arc;
 
-use futures_util::{FutureExt, StreamExt, TryStreamExt, future::BoxFuture};
+use futures_util::future::BoxFuture;
 use larder_core::{
     LoadError,
-    internal::{OriginScope, QueryFeed, QuerySubscription},
+    internal::{FeedSink, OriginScope, QueryFeed, QuerySubscription},
 };
 
 pub use self::explain::Explanation;
@@ -109,20 +109,20 @@ impl QueryFeed for QueryFollower {
         Box::pin(async { Ok(self.analyser.analyse(ANALYSIS_TIME_MAX).await?.followable().map(drop)?) })
     }
 
-    fn subscribe(&self) -> BoxFuture<'_, Result<QuerySubscription, LoadError>> {
+    fn subscribe(&self, sink: FeedSink) -> BoxFuture<'_, Result<QuerySubscription, LoadError>> {
         Box::pin(async {
             let analysis = self.analyser.analyse(ANALYSIS_TIME_MAX).await?;
             let (session, server) = (analysis.session, analysis.server.id);
             self.moves.check(server).await?;
-            let mut events = self.feed.subscribe(self.analyser.clone(), analysis)?;
-            // The first event shows that the stream serves this query. It covers only commits that are visible already.
-            events.recv().await.ok_or(FollowError::FeedEnded)??;
-            // A query that is being analysed again gets no error from a stream that fails.
-            let end = futures_util::stream::iter([Err(FollowError::FeedEnded)]);
-            let events = futures_util::stream::poll_fn(move |context| events.poll_recv(context)).chain(end);
-            let change = self.moves.clone().wait_for_move(server, session).map(Err);
-            let events = futures_util::stream::select(events, change.into_stream()).err_into().boxed();
-            Ok(QuerySubscription { events, server: session, hasten: self.feed.hasten.clone() })
+            let (stream, end) = self.feed.subscribe(self.analyser.clone(), analysis, sink).await?;
+            let moved = self.moves.clone().wait_for_move(server, session);
+            let end = async move {
+                tokio::select! {
+                    error = end => error.into(),
+                    error = moved => error.into(),
+                }
+            };
+            Ok(QuerySubscription { server: session, stream, end: Box::pin(end) })
         })
     }
 

@@ -13,7 +13,7 @@ use tokio_postgres::{Client, Error, Statement, types::Type};
 
 pub(super) use self::{
     connection::{FeedConnection, NoticeInbox},
-    tree::{QueryTree, TreeNode},
+    tree::{FIRST_USER_OID, QueryTree, TreeNode},
 };
 
 /// A recursive query that pairs each type in `start(id)` with itself, and with all types that its values have inside them.
@@ -103,6 +103,31 @@ const PUBLICATIONS: &str = "
     UNION ALL SELECT concat_ws(' ', 'schema', oid, xmin) FROM pg_publication_namespace
         WHERE pnnspid IN (SELECT relnamespace FROM relation)";
 
+/// The kinds of facts that also change with what a query does not use. [`DEPENDENCIES`] takes their place.
+const BROAD_FACTS: &str = "class|column|trigger|unique";
+
+/// The kinds of facts that matter only to a query which uses objects that are not built in.
+const FACTS_OF_USERS_OBJECTS: &str = "row type|field|pg_(?!ts_)\\w+";
+
+/// Describes the relations as far as a query depends on them that reads the columns `$5`.
+///
+/// A change that is undone between two looks must count too, so this still uses `xmin` where it can. That of the row type
+/// changes with the relation's name and owner. A column that has come and gone counts if the query may have a `*`.
+const DEPENDENCIES: &str = "
+    UNION ALL SELECT concat_ws(' ', 'table', pg_class.oid, relfilenode, relreplident, pg_class.relhassubclass, reloptions,
+        (SELECT xmin FROM pg_type WHERE oid = reltype),
+        (SELECT indexrelid FROM pg_index WHERE indrelid = pg_class.oid AND indisreplident),
+        (SELECT indkey FROM pg_index WHERE indrelid = pg_class.oid AND indisprimary),
+        (SELECT count(*) FROM pg_attribute WHERE attrelid = pg_class.oid AND attnum > 0
+            HAVING bool_and(attisdropped OR attname = ANY($5))),
+        CASE WHEN pg_class.relrowsecurity OR EXISTS (SELECT FROM pg_policy WHERE polrelid = pg_class.oid) THEN pg_class.xmin END,
+        ARRAY(SELECT has_table_privilege(name::name, pg_class.oid, 'SELECT') FROM unnest($4) AS name))
+        FROM relation JOIN pg_class ON pg_class.oid = relation.oid
+    UNION ALL SELECT concat_ws(' ', 'used', attrelid, attnum, it.xmin) FROM relation, LATERAL (
+        SELECT attrelid, attnum, xmin FROM pg_attribute WHERE attrelid = relation.oid AND attname = ANY($5) OFFSET 0) AS it
+    UNION ALL SELECT concat_ws(' ', 'namespace', oid, xmin) FROM pg_namespace
+        WHERE nspname = ANY($3) OR oid IN (SELECT relnamespace FROM relation)";
+
 /// The parts of the catalog on which some queries depend in particular.
 #[derive(Default, PartialEq, Eq, Hash)]
 pub(super) struct CatalogWatch {
@@ -149,6 +174,24 @@ impl CatalogWatch {
         }
         union
     }
+
+    /// Takes a narrower fingerprint, of only what the results of a query can depend on that reads these columns. Needs
+    /// PostgreSQL 15.
+    pub(super) async fn fingerprint_dependencies(
+        &self,
+        client: &Client,
+        columns: &BTreeSet<String>,
+        has_users_objects: bool,
+    ) -> Result<Fingerprint, Error> {
+        let skipped = [BROAD_FACTS, FACTS_OF_USERS_OBJECTS][..if has_users_objects { 1 } else { 2 }].join("|");
+        let sql = format!("{} WHERE fact !~ $6", fingerprint_sql(&format!("{PUBLICATIONS}{DEPENDENCIES}")));
+        let statement =
+            client.prepare_typed(&sql, &[&PARAMETERS[..], &[Type::TEXT_ARRAY, Type::TEXT]].concat()).await?;
+        let [relations, row_types] = [&self.relations, &self.row_types].map(Vec::from_iter);
+        let [schemas, users, columns] = [&self.schemas, &self.users, columns].map(Vec::from_iter);
+        let pattern = format!("^({skipped}) ");
+        client.query_one(&statement, &[&relations, &row_types, &schemas, &users, &columns, &pattern]).await?.try_get(0)
+    }
 }
 
 impl Fingerprinter {
@@ -162,15 +205,7 @@ impl Fingerprinter {
     }
 
     async fn prepare(client: &Client, further_facts: &str) -> Result<Self, Error> {
-        // A transaction's ID changes the sum whenever it adds or alters a row, and the count shows a removed row.
-        let catalogs = String::from_iter(CATALOGS.map(|(catalog, condition)| {
-            let sum = "sum(hashint8extended(xmin::text::bigint, 0))";
-            format!(" UNION ALL SELECT concat_ws(' ', '{catalog}', count(*), {sum}) FROM {catalog} WHERE {condition}")
-        }));
-        let facts = format!("{RELATIONS}{catalogs}{further_facts}");
-        let sql = format!("SELECT sum(hashtextextended(fact, 0))::text FROM ({facts}) AS facts (fact)");
-        let types = [Type::OID_ARRAY, Type::OID_ARRAY, Type::TEXT_ARRAY, Type::TEXT_ARRAY];
-        client.prepare_typed(&sql, &types).await.map(Self)
+        client.prepare_typed(&fingerprint_sql(further_facts), &PARAMETERS).await.map(Self)
     }
 
     pub(super) async fn take(&self, client: &Client, watch: &CatalogWatch) -> Result<Fingerprint, Error> {
@@ -178,4 +213,16 @@ impl Fingerprinter {
         let [schemas, users] = [&watch.schemas, &watch.users].map(Vec::from_iter);
         client.query_one(&self.0, &[&relations, &row_types, &schemas, &users]).await?.try_get(0)
     }
+}
+
+/// The types of the fields of a [`CatalogWatch`].
+const PARAMETERS: [Type; 4] = [Type::OID_ARRAY, Type::OID_ARRAY, Type::TEXT_ARRAY, Type::TEXT_ARRAY];
+
+fn fingerprint_sql(further_facts: &str) -> String {
+    // A transaction's ID changes the sum whenever it adds or alters a row, and the count shows a removed row.
+    let catalogs = String::from_iter(CATALOGS.map(|(catalog, condition)| {
+        let sum = "sum(hashint8extended(xmin::text::bigint, 0))";
+        format!(" UNION ALL SELECT concat_ws(' ', '{catalog}', count(*), {sum}) FROM {catalog} WHERE {condition}")
+    }));
+    format!("SELECT sum(hashtextextended(fact, 0))::text FROM ({RELATIONS}{catalogs}{further_facts}) AS facts (fact)")
 }

@@ -3,7 +3,19 @@
 //! That tree has the definitions of all views and the policies of row security in it. Unlike a plan, it also names each
 //! function, and the tables that the planner has left out. Its format is internal to PostgreSQL.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    hash::{DefaultHasher, Hash, Hasher},
+};
+
+/// The OIDs below this belong to PostgreSQL's own objects.
+pub(in crate::postgres) const FIRST_USER_OID: u32 = 16_384;
+
+/// These fields list or number all columns of a table or a join, whether or not the query reads them.
+const COLUMN_LISTS: [&str; 5] = [":eref", ":joinaliasvars", ":joinleftcols", ":joinrightcols", ":varattnosyn"];
+
+/// The large numbers in these fields are no functions, operators, types or collations.
+const OTHER_NUMBERS: [&str; 4] = [":relid", ":resorigtbl", ":checkAsUser", ":constraintDeps"];
 
 /// The server adds this to the numbers in a set of columns, so that those of system columns are positive too.
 const COLUMN_NUMBER_OFFSET: i32 = 7;
@@ -38,6 +50,10 @@ impl TreeNode {
 #[derive(Default, Debug)]
 pub(in crate::postgres) struct QueryTree {
     pub(in crate::postgres) nodes: Vec<TreeNode>,
+    /// A hash of the tree that a new column of a table leaves as it is, unless the query reads that.
+    pub(in crate::postgres) digest: u64,
+    /// Whether the query may use a function, an operator, a type or a collation that is not built in.
+    pub(in crate::postgres) has_users_objects: bool,
 }
 
 impl QueryTree {
@@ -63,7 +79,14 @@ impl QueryTree {
                 (_, None) => {}
             }
         }
-        Self { nodes }
+        let (mut hasher, mut field, mut has_users_objects) = (DefaultHasher::new(), "", false);
+        for token in without_column_lists(tokenize(text)) {
+            token.hash(&mut hasher);
+            field = if token.starts_with(':') { token } else { field };
+            let may_be_object = !OTHER_NUMBERS.contains(&field) && !field.contains("typmod");
+            has_users_objects |= may_be_object && token.parse::<u32>().is_ok_and(|number| number >= FIRST_USER_OID);
+        }
+        Self { nodes, digest: hasher.finish(), has_users_objects }
     }
 
     /// Returns the OIDs of the tables and views.
@@ -140,6 +163,25 @@ fn unquote(token: &str) -> String {
         std::iter::from_fn(|| chars.next().and_then(|char| if char == '\\' { chars.next() } else { Some(char) }));
     // The server wraps its lines at any space.
     String::from_iter(unescaped).replace('\n', " ")
+}
+
+/// Leaves out the values of the [`COLUMN_LISTS`], each of which is one token or a pair of brackets.
+fn without_column_lists<'text>(mut tokens: impl Iterator<Item = &'text str>) -> impl Iterator<Item = &'text str> {
+    std::iter::from_fn(move || {
+        let token = tokens.next()?;
+        let mut depth = 0_usize;
+        while COLUMN_LISTS.contains(&token) {
+            match tokens.next()? {
+                "{" | "(" => depth += 1,
+                "}" | ")" => depth = depth.saturating_sub(1),
+                _ => {}
+            }
+            if depth == 0 {
+                break;
+            }
+        }
+        Some(token)
+    })
 }
 
 /// Splits at spaces and brackets, unless a backslash makes them part of a name.

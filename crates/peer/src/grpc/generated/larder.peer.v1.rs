@@ -91,7 +91,7 @@ pub struct Request {
     /// The operation. A missing or unknown operation is rejected as `bad-request`.
     #[prost(
         oneof = "request::Op",
-        tags = "5, 6, 7, 8, 11, 13, 14, 29, 30, 35, 80, 9, 10, 15, 16, 17, 19, 21, 23, 24, 28, 34, 25, 26, 27, 32, 33, 40, 41, 42, 43, 44, 85, 56, 45, 46, 47, 48, 49, 70, 71, 72, 73, 74, 75, 76, 77, 78, 79, 95, 96, 98, 99, 97"
+        tags = "5, 6, 7, 8, 11, 13, 14, 29, 30, 35, 80, 9, 10, 15, 16, 17, 19, 21, 23, 24, 28, 34, 25, 26, 27, 32, 33, 40, 41, 42, 43, 44, 85, 56, 45, 46, 47, 48, 49, 70, 71, 72, 73, 74, 75, 76, 77, 78, 79, 95, 96, 98, 99, 100, 101, 97"
     )]
     pub op: ::core::option::Option<request::Op>,
 }
@@ -220,6 +220,11 @@ pub mod request {
         AdoptInvalidations(super::AdoptInvalidations),
         #[prost(message, tag = "99")]
         AskAbsence(super::AskAbsence),
+        /// These two operations ignore the request's group and key.
+        #[prost(message, tag = "100")]
+        AskFollowing(super::AskFollowing),
+        #[prost(message, tag = "101")]
+        ReportChanges(super::ReportChanges),
         /// Stands for any other operation except a get or a write.
         #[prost(message, tag = "97")]
         Chunked(super::Chunked),
@@ -727,7 +732,7 @@ pub struct Answer {
     pub id: u64,
     #[prost(
         oneof = "answer::Outcome",
-        tags = "2, 3, 4, 5, 6, 7, 8, 10, 11, 12, 13, 14, 15, 16, 17, 19, 21, 22, 23, 24, 25, 26, 27, 28, 29, 30, 85, 40, 31, 32, 33, 34, 70, 71, 72, 73, 74, 75, 76, 97"
+        tags = "2, 3, 4, 5, 6, 7, 8, 10, 11, 12, 13, 14, 15, 16, 17, 19, 21, 22, 23, 24, 25, 26, 27, 28, 29, 30, 85, 40, 31, 32, 33, 34, 70, 71, 72, 73, 74, 75, 76, 77, 78, 97"
     )]
     pub outcome: ::core::option::Option<answer::Outcome>,
 }
@@ -852,6 +857,12 @@ pub mod answer {
         /// Response to `AskAbsence`.
         #[prost(message, tag = "76")]
         Absence(super::Absence),
+        /// Response to `AskFollowing`.
+        #[prost(message, tag = "77")]
+        Following(super::Following),
+        /// Response to `ReportChanges`.
+        #[prost(message, tag = "78")]
+        ChangesApplied(super::ChangesApplied),
         /// Stands for any other response except `Found`.
         #[prost(message, tag = "97")]
         Chunked(super::Chunked),
@@ -1280,10 +1291,10 @@ pub struct RollEntry {
 /// Asks what the receiver does about its origin's change feed (T3).
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct AskFeed {
-    /// A hash of the definition of the sender's origin, if its group follows that query (T8).
+    /// Only Larder 0.2.0 sets this: a hash of the definition of the sender's origin, if its group follows that query.
     #[prost(fixed64, optional, tag = "1")]
     pub query: ::core::option::Option<u64>,
-    /// Whether a listener should first apply all commits from before this request. It fails the request if it can't.
+    /// Only Larder 0.2.0 sets this: whether a listener should first apply all commits from before this request.
     #[prost(bool, tag = "2")]
     pub syncs: bool,
 }
@@ -1302,9 +1313,123 @@ pub struct Feed {
     /// Like `AskFeed.query`. If the two differ, the other fields are unset.
     #[prost(fixed64, optional, tag = "4")]
     pub query: ::core::option::Option<u64>,
-    /// Set by a listener to that query. The asker has the invalidations of all commits older than this many milliseconds.
+    /// Only Larder 0.2.0 sets this. The asker has the invalidations of all commits older than this many milliseconds.
     #[prost(uint64, optional, tag = "5")]
     pub confirmed_ms: ::core::option::Option<u64>,
+}
+/// Asks how the receiver follows the queries of some groups (T8).
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct AskFollowing {
+    /// An encoded `Names` with the groups.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub groups: ::prost::bytes::Bytes,
+    /// Whether a decoder should first apply all commits from before this request.
+    #[prost(bool, tag = "2")]
+    pub syncs: bool,
+    /// An encoded `Names` with the members that have not answered the sender for as long as a lease.
+    #[prost(bytes = "bytes", tag = "3")]
+    pub unreached: ::prost::bytes::Bytes,
+}
+/// The names of groups or of members.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Names {
+    /// The names.
+    #[prost(string, repeated, tag = "1")]
+    pub names: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
+/// A node's part in following some queries.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Following {
+    /// An encoded `QueryStatuses`, with one for each group in the request.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub queries: ::prost::bytes::Bytes,
+    /// An encoded `Names` with the responder, and the members that keep up with its reports.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub up_to_date: ::prost::bytes::Bytes,
+}
+/// See `Following.queries`.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct QueryStatuses {
+    /// In the order of the request.
+    #[prost(message, repeated, tag = "1")]
+    pub statuses: ::prost::alloc::vec::Vec<QueryStatus>,
+}
+/// A node's part in following the query of one group.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct QueryStatus {
+    /// A hash of the definition of the group's origin. Absent if the node lacks the group, or the group follows no query.
+    #[prost(fixed64, optional, tag = "1")]
+    pub query: ::core::option::Option<u64>,
+    /// What the node does for the query.
+    #[prost(enumeration = "ListenerRole", tag = "2")]
+    pub role: i32,
+    /// Decides between nodes with the same role. The higher one goes first.
+    #[prost(uint32, tag = "3")]
+    pub rank: u32,
+    /// A hash of the identity of the server that the node listens to.
+    #[prost(fixed64, tag = "4")]
+    pub server: u64,
+    /// Set by a decoder. The asker has the invalidations of all commits older than this many milliseconds.
+    #[prost(uint64, optional, tag = "5")]
+    pub confirmed_ms: ::core::option::Option<u64>,
+    /// Like `confirmed_ms`, for the asker and the members in `Following.up_to_date` together.
+    #[prost(uint64, optional, tag = "6")]
+    pub settled_ms: ::core::option::Option<u64>,
+    /// Those members also have the invalidations of all commits before this position in the database's log.
+    #[prost(uint64, tag = "7")]
+    pub position: u64,
+    /// Whether a lease that the node has been given, or has given, may not have ended yet.
+    #[prost(bool, tag = "8")]
+    pub may_serve: bool,
+    /// Whether no member serves a value any more that a commit from before a request with `syncs` has changed.
+    #[prost(bool, tag = "9")]
+    pub is_synced: bool,
+}
+/// A decoder's invalidations, for all groups together (T9).
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ReportChanges {
+    /// An encoded `MarkBatches`.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub batches: ::prost::bytes::Bytes,
+    /// An encoded `Names` with the groups in which the receiver may have missed changes that can't be sent any more.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub gaps: ::prost::bytes::Bytes,
+}
+/// See `ReportChanges.batches`.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct MarkBatches {
+    /// The batches.
+    #[prost(message, repeated, tag = "1")]
+    pub batches: ::prost::alloc::vec::Vec<MarkBatch>,
+}
+/// Marks to raise in one group.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct MarkBatch {
+    /// The group's name.
+    #[prost(string, tag = "1")]
+    pub group: ::prost::alloc::string::String,
+    /// See `Raise.marks`.
+    #[prost(uint32, repeated, tag = "2")]
+    pub marks: ::prost::alloc::vec::Vec<u32>,
+    /// See `Raise.fingerprints`.
+    #[prost(fixed32, repeated, tag = "3")]
+    pub fingerprints: ::prost::alloc::vec::Vec<u32>,
+    /// The hybrid timestamp to raise the marks to. The receiver takes its own time if that is later, except in a repeat.
+    #[prost(fixed64, tag = "4")]
+    pub to: u64,
+    /// Whether the marks were sent before, with a timestamp that was too early for some member's entries.
+    #[prost(bool, tag = "5")]
+    pub is_repeat: bool,
+    /// The table whose changes invalidate the whole group, if that is the cause.
+    #[prost(string, optional, tag = "6")]
+    pub table: ::core::option::Option<::prost::alloc::string::String>,
+}
+/// Confirms that a report has been applied.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ChangesApplied {
+    /// The latest start of a load among the entries that the responder has had in the report's groups.
+    #[prost(fixed64, tag = "1")]
+    pub latest_load: u64,
 }
 /// Asks for the ID of the receiver's journal (B6).
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -2132,6 +2257,51 @@ impl MemberState {
             "MEMBER_STATE_SERVING" => Some(Self::Serving),
             "MEMBER_STATE_JOINING" => Some(Self::Joining),
             "MEMBER_STATE_DRAINING" => Some(Self::Draining),
+            _ => None,
+        }
+    }
+}
+/// What a node does for a followed query (T9). A node with a later role goes before one with an earlier role.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum ListenerRole {
+    /// It can't listen, or is about to stop.
+    Unspecified = 0,
+    /// It would listen if it were needed.
+    Candidate = 1,
+    /// It is waiting for its stream.
+    Subscribing = 2,
+    /// It keeps a place in the database's log, from which it can go on if the decoder fails.
+    Standby = 3,
+    /// It decodes, but has not confirmed anything for too long.
+    Stalled = 4,
+    /// It reads the database's changes, and reports them to all members.
+    Decoder = 5,
+}
+impl ListenerRole {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "LISTENER_ROLE_UNSPECIFIED",
+            Self::Candidate => "LISTENER_ROLE_CANDIDATE",
+            Self::Subscribing => "LISTENER_ROLE_SUBSCRIBING",
+            Self::Standby => "LISTENER_ROLE_STANDBY",
+            Self::Stalled => "LISTENER_ROLE_STALLED",
+            Self::Decoder => "LISTENER_ROLE_DECODER",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "LISTENER_ROLE_UNSPECIFIED" => Some(Self::Unspecified),
+            "LISTENER_ROLE_CANDIDATE" => Some(Self::Candidate),
+            "LISTENER_ROLE_SUBSCRIBING" => Some(Self::Subscribing),
+            "LISTENER_ROLE_STANDBY" => Some(Self::Standby),
+            "LISTENER_ROLE_STALLED" => Some(Self::Stalled),
+            "LISTENER_ROLE_DECODER" => Some(Self::Decoder),
             _ => None,
         }
     }

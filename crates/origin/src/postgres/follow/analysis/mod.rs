@@ -1,6 +1,7 @@
 //! [`Analyser`]: asks the server what a query reads and how it would run, and derives the query's rules from that.
 
 mod clock;
+mod meaning;
 mod needs;
 mod planning;
 mod publication;
@@ -18,13 +19,13 @@ use tokio::{
 };
 use tokio_postgres::{Client, Statement, types::Type};
 
+use self::{meaning::Meaning, publication::PublicationOptions, relations::Relations};
 pub(super) use self::{
     needs::{Needs, OldRowSource, OldRowsUse, TableNeeds, merge_needs},
     publication::{HAS_SAFE_IDENTITY, MEMBERSHIPS},
     query::AnalysedQuery,
     table::{FULL_IDENTITY_RISKS, Table},
 };
-use self::{publication::PublicationOptions, relations::Relations};
 use super::{
     FollowError,
     rules::Comparable,
@@ -196,7 +197,8 @@ impl Analyser {
         let parts = Vec::from_iter(statement.params().iter().map(|it| Comparable::of_type(it.oid())));
         let shapes = Vec::from_iter(tables.values().map(|table| &table.shape));
         let rules = planning::derive_rules(client, &self.select, &shapes, &parts).await?;
-        AnalysedQuery::new(tree, &relations, tables, rules, PublicationOptions::read(client).await?)
+        let meaning = Meaning::read(client, tree, watch, &relations.used_columns()).await?;
+        AnalysedQuery::new(tree, &relations, tables, (rules, meaning), PublicationOptions::read(client).await?)
     }
 }
 

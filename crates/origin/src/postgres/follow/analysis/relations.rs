@@ -11,11 +11,8 @@ use super::{
 };
 use crate::postgres::{
     follow::rules::{Comparable, TableShape},
-    watch::{CatalogWatch, QueryTree},
+    watch::{CatalogWatch, FIRST_USER_OID, QueryTree},
 };
-
-/// The OIDs below this belong to PostgreSQL's own objects.
-const FIRST_USER_OID: u32 = 16_384;
 
 const RELATION_FIELDS: &str = "
     pg_class.oid, nspname::text, relname::text, format('%I.%I', nspname, relname) AS name, relkind::text,
@@ -120,6 +117,13 @@ impl Relations {
 
     pub(super) fn name(&self, oid: u32) -> Option<&str> {
         Some(&self.by_oid.get(&oid)?.name)
+    }
+
+    /// Returns the names of the columns that the query reads, or by which its old rows are found.
+    pub(super) fn used_columns(&self) -> BTreeSet<String> {
+        let keys =
+            self.by_oid.values().flat_map(|it| it.columns_that(|column| column.is_primary || column.is_replica_key));
+        self.by_oid.values().flat_map(Relation::used_columns).chain(keys).collect()
     }
 
     /// Returns the partitioned tables that the query names, and whose later partitions can be published without harm,

@@ -2,33 +2,33 @@
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 
-use futures_util::future::try_join_all;
 use larder_core::changes::Changed;
-use tokio_postgres::{Client, Error, types::Type};
 
-use super::row::{Cell, Row, RowChange};
+use super::{
+    lookups::FoundKeys,
+    row::{Cell, Row, RowChange},
+};
 use crate::{
-    postgres::follow::{
-        analysis::AnalysedQuery,
-        rules::{Lookup, Rule},
-    },
+    postgres::follow::{analysis::AnalysedQuery, rules::Rule},
     sql::KeyPattern,
 };
 
 /// Beyond this many sets of keys or values to look up, the whole group is invalidated instead.
-const SCOPES_MAX: usize = 10_000;
+pub(super) const SCOPES_MAX: usize = 10_000;
 
 /// The known parts of some keys, by their places. It stands for all keys that have them.
-type Parts = BTreeMap<usize, String>;
+pub(super) type Parts = BTreeMap<usize, String>;
 
 #[derive(Default)]
 pub(super) struct Affected {
     /// The changed rows of the query's tables.
     pub(super) changes: u64,
     is_everything: bool,
+    /// The table whose change has first affected everything.
+    cause: Option<u32>,
     scopes: HashSet<Parts>,
     /// For each rule, the values to look up, with the parts that their rows hold themselves.
-    lookups: BTreeMap<usize, HashMap<String, HashSet<Parts>>>,
+    pub(super) lookups: BTreeMap<usize, HashMap<String, HashSet<Parts>>>,
     len: usize,
 }
 
@@ -41,20 +41,26 @@ impl Affected {
         !self.lookups.is_empty()
     }
 
-    pub(super) fn add_everything(&mut self) {
-        *self = Self { changes: self.changes, is_everything: true, ..Self::default() };
+    pub(super) const fn cause(&self) -> Option<u32> {
+        self.cause
+    }
+
+    pub(super) fn add_everything(&mut self, table: Option<u32>) {
+        *self = Self { changes: self.changes, is_everything: true, cause: self.cause.or(table), ..Self::default() };
     }
 
     /// Any row of these tables may have changed.
     pub(super) fn add_tables(&mut self, query: &AnalysedQuery, tables: &[u32]) {
-        if tables.iter().any(|table| query.tables.contains_key(table)) {
+        if let Some(table) = tables.iter().find(|table| query.tables.contains_key(table)) {
             self.changes += 1;
-            self.add_everything();
+            self.add_everything(Some(*table));
         }
     }
 
-    pub(super) fn add_change(&mut self, rules: &[Rule], change: &RowChange) {
-        let mut rules = rules.iter().enumerate().filter(|(_, rule)| rule.table == change.table).peekable();
+    pub(super) fn add_change(&mut self, query: &AnalysedQuery, change: &RowChange) {
+        let first = query.rules.partition_point(|rule| rule.table < change.table);
+        let mut rules =
+            (first..).zip(&query.rules[first..]).take_while(|(_, rule)| rule.table == change.table).peekable();
         self.changes += u64::from(rules.peek().is_some());
         for (place, rule) in rules {
             if !self.is_everything && !is_irrelevant(rule, change) {
@@ -74,36 +80,35 @@ impl Affected {
         match rule.lookup.as_ref().and_then(|lookup| value(&lookup.column)) {
             Some(value) if !self.is_everything => {
                 let is_new = self.lookups.entry(place).or_default().entry(value).or_default().insert(parts);
-                self.count(is_new);
+                self.count(rule.table, is_new);
             }
-            _ => self.add_scope(parts),
+            _ => self.add_scope(rule.table, parts),
         }
     }
 
-    fn add_scope(&mut self, parts: Parts) {
+    fn add_scope(&mut self, table: u32, parts: Parts) {
         if parts.is_empty() || self.is_everything {
-            return self.add_everything();
+            return self.add_everything(Some(table));
         }
         let is_new = self.scopes.insert(parts);
-        self.count(is_new);
+        self.count(table, is_new);
     }
 
-    fn count(&mut self, is_new: bool) {
+    fn count(&mut self, table: u32, is_new: bool) {
         self.len += usize::from(is_new);
         if self.len > SCOPES_MAX {
-            self.add_everything();
+            self.add_everything(Some(table));
         }
     }
 
-    /// Runs the lookups, which must see the changes. If they fail, everything is affected.
-    pub(super) async fn look_up(&mut self, rules: &[Rule], client: &Client) -> Result<(), Error> {
-        let wanted = std::mem::take(&mut self.lookups);
+    /// Replaces the lookups with what they have found. If they have failed, everything is affected.
+    pub(super) fn add_found(&mut self, found: Option<FoundKeys>, rules: &[Rule]) {
+        let first = std::mem::take(&mut self.lookups).into_keys().next().map(|place| rules[place].table);
         self.len = self.scopes.len();
-        let lookups =
-            wanted.iter().filter_map(|(place, values)| Some(run(rules[*place].lookup.as_ref()?, values, client)));
-        let found = try_join_all(lookups).await.inspect_err(|_| self.add_everything())?;
-        found.into_iter().flatten().for_each(|parts| self.add_scope(parts));
-        Ok(())
+        let Some(found) = found else { return self.add_everything(first) };
+        for (table, scopes) in found {
+            scopes.into_iter().for_each(|parts| self.add_scope(table, parts));
+        }
     }
 
     pub(super) fn into_scopes(self, pattern: &KeyPattern) -> Vec<Changed> {
@@ -119,22 +124,4 @@ impl Affected {
 /// Returns whether a change is an update that is known to leave all used columns as they were.
 fn is_irrelevant(rule: &Rule, change: &RowChange) -> bool {
     change.old.is_some() && change.new.is_some() && rule.used.iter().all(|column| change.keeps(column))
-}
-
-/// Returns one scope without parts if it finds too many.
-async fn run(lookup: &Lookup, values: &HashMap<String, HashSet<Parts>>, client: &Client) -> Result<Vec<Parts>, Error> {
-    let sql = format!("{} LIMIT {SCOPES_MAX}", lookup.sql);
-    let rows = client.query_typed(&sql, &[(&Vec::from_iter(values.keys()), Type::TEXT_ARRAY)]).await?;
-    let mut scopes = Vec::new();
-    for row in &rows {
-        let found = lookup.parts.iter().zip(1..).map(|(part, column)| Ok(Some(*part).zip(row.try_get(column)?)));
-        let Some(found) = found.collect::<Result<Option<Parts>, Error>>()? else { continue };
-        for own in values.get(row.try_get::<_, &str>(0)?).into_iter().flatten() {
-            scopes.push(found.clone().into_iter().chain(own.clone()).collect());
-        }
-        if scopes.len() >= SCOPES_MAX {
-            break;
-        }
-    }
-    Ok(if rows.len().max(scopes.len()) < SCOPES_MAX { scopes } else { vec![Parts::new()] })
 }

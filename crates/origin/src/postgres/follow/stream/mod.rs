@@ -2,38 +2,46 @@
 //!
 //! A server has only a few replication slots, and decodes its whole WAL for each. The slot is temporary, so a node that
 //! has died retains no WAL. In return, a stream that has failed can't be resumed.
+//!
+//! A stream first stands by (`standby.rs`), and decodes once its node is told to (`reader.rs`).
 
 mod affected;
+mod catalog;
+mod control;
+mod lookups;
 mod old_rows;
 mod open_transactions;
 mod pgoutput;
 mod reader;
 mod row;
 mod slot;
+mod standby;
 mod subscriber;
+mod subscribers;
 mod visibility;
 mod wire;
 
 use std::{
+    io,
     sync::{
-        Arc,
+        Arc, Weak,
         atomic::{AtomicBool, Ordering::Relaxed},
     },
     time::Duration,
 };
 
+use futures_util::future::BoxFuture;
+use larder_core::internal::{FeedSink, QueryStream};
 use parking_lot::Mutex;
 use tokio::{
-    sync::{Notify, mpsc},
-    task::JoinSet,
+    sync::mpsc,
     time::{sleep, timeout},
 };
 use tokio_postgres::Client;
 
 use self::{
-    reader::StreamReader,
-    slot::SlotObstacle,
-    subscriber::{Events, Subscriber},
+    catalog::CatalogCheck, control::StreamControl, old_rows::OldRows, reader::StreamReader, slot::SlotObstacle,
+    standby::Standby, subscriber::Subscriber, subscribers::Subscribers, wire::Replication,
 };
 use super::{
     FollowError,
@@ -42,7 +50,10 @@ use super::{
     server::{DirectConnection, check_settings},
 };
 use crate::{
-    postgres::{servers::PostgresServers, url::PostgresUrl},
+    postgres::{
+        servers::{CONNECT_TIME_MAX, PostgresServers},
+        url::PostgresUrl,
+    },
     shared::SharedByKey,
 };
 
@@ -51,14 +62,16 @@ const PING_INTERVAL: Duration = Duration::from_secs(1);
 /// A ping may wait behind slow lookups. A group stops serving from its cache sooner than this.
 const PING_TIME_MAX: Duration = Duration::from_secs(8);
 
-/// A read of the feed must not hold up the stream, and must fail if rows are hidden from it.
-const READ_SETTINGS: &str =
-    "SET statement_timeout = '2s'; SET lock_timeout = '1s'; SET row_security = off; SET jit = off";
+/// A read of the feed must not hold up the stream, and must fail if rows are hidden from it. Planning it for each use
+/// would take longer than running it.
+const READ_SETTINGS: &str = "SET statement_timeout = '2s'; SET lock_timeout = '1s'; SET row_security = off; \
+    SET jit = off; SET plan_cache_mode = force_generic_plan";
+
+/// A barrier must not wait for a standby.
+const BARRIER_SETTINGS: &str = "SET synchronous_commit = local";
 
 #[derive(Default)]
 pub(super) struct DatabaseFeed {
-    /// Asks the stream to confirm without delay that it is current.
-    pub(super) hasten: Arc<Notify>,
     pub(super) analysis_turns: Arc<AnalysisTurns>,
     pub(super) obstacle: SlotObstacle,
     /// Whether the last stream has failed on a copied slot, before it was current. That slot may be stuck at WAL which
@@ -66,114 +79,93 @@ pub(super) struct DatabaseFeed {
     has_copy_failed: AtomicBool,
     /// One for each URL of the feed's queries.
     pub(super) probes: SharedByKey<PostgresUrl, UrlProbe>,
-    /// Leads to the task that runs the stream, until that ends. Each group has at most one subscriber in it.
-    newcomers: Mutex<Option<mpsc::UnboundedSender<Subscriber>>>,
+    running: Mutex<Weak<StreamEntrance>>,
 }
 
-/// The subscribers of a stream, and those that wait to join it.
-struct Subscribers {
-    active: Vec<Subscriber>,
-    pending: mpsc::UnboundedReceiver<Subscriber>,
-    /// Those whose queries are being analysed again after a migration, and those that are ready to rejoin.
-    analysing: JoinSet<Subscriber>,
-    analysed: Vec<Subscriber>,
-    /// Whether the stream has a copied slot, and has not been current yet.
-    is_copy_unproven: bool,
-    feed: Arc<DatabaseFeed>,
+/// Leads to the task that runs a stream. The subscriptions hold it, and the stream ends with the last of them.
+struct StreamEntrance {
+    /// Each group has at most one subscriber in it.
+    newcomers: mpsc::UnboundedSender<Subscriber>,
+    control: Arc<StreamControl>,
 }
 
 impl DatabaseFeed {
-    /// Adds a query to the stream, and starts that if none is running.
-    pub(super) fn subscribe(
+    /// Adds a query to the stream, and starts that if none is running. Also returns the subscription's end.
+    pub(super) async fn subscribe(
         self: &Arc<Self>,
         analyser: Arc<Analyser>,
         analysis: Analysis,
-    ) -> Result<Events, FollowError> {
-        let (subscriber, events) = Subscriber::new(analyser.clone(), analysis)?;
-        let mut newcomers = self.newcomers.lock();
-        let first = match &*newcomers {
-            Some(running) => running.send(subscriber).err().map(|unsent| unsent.0),
-            None => Some(subscriber),
+        sink: FeedSink,
+    ) -> Result<(Arc<dyn QueryStream>, BoxFuture<'static, FollowError>), FollowError> {
+        let entrance = self.enter(&analyser);
+        let (subscriber, mut outcomes) = Subscriber::new(analyser, analysis, sink, entrance.control.clone())?;
+        let share = subscriber.share.clone();
+        entrance.newcomers.send(subscriber).map_err(|_| FollowError::StreamClosed)?;
+        outcomes.recv().await.ok_or(FollowError::FeedEnded)??;
+        let end = async move {
+            let _entrance = entrance;
+            outcomes.recv().await.and_then(Result::err).unwrap_or(FollowError::FeedEnded)
         };
-        if let Some(first) = first {
-            let (sender, receiver) = mpsc::unbounded_channel();
-            *newcomers = Some(sender);
-            let subscribers = Subscribers {
-                active: vec![first],
-                pending: receiver,
-                analysing: JoinSet::new(),
-                analysed: Vec::new(),
-                is_copy_unproven: false,
-                feed: self.clone(),
-            };
-            tokio::spawn(async move { subscribers.serve(&analyser.servers).await });
-        }
-        self.hasten.notify_one();
-        Ok(events)
-    }
-}
-
-impl Subscribers {
-    /// Admits the pending subscribers, and forgets those that have left. Returns whether any has joined or left.
-    fn update(&mut self) -> bool {
-        let len = self.active.len();
-        self.active.extend(std::iter::from_fn(|| self.pending.try_recv().ok()));
-        self.active.append(&mut self.analysed);
-        self.active.extend(std::iter::from_fn(|| self.analysing.try_join_next()).flatten());
-        let has_newcomer = self.active.len() > len;
-        self.active.retain(|subscriber| !subscriber.has_ended());
-        has_newcomer || self.active.len() < len
+        Ok((share, Box::pin(end)))
     }
 
-    fn is_empty(&self) -> bool {
-        self.active.is_empty() && self.analysing.is_empty() && self.analysed.is_empty()
+    fn enter(self: &Arc<Self>, analyser: &Arc<Analyser>) -> Arc<StreamEntrance> {
+        let mut running = self.running.lock();
+        running.upgrade().filter(|entrance| !entrance.newcomers.is_closed()).unwrap_or_else(|| {
+            let (newcomers, pending) = mpsc::unbounded_channel();
+            let entrance = Arc::new(StreamEntrance { newcomers, control: Arc::default() });
+            *running = Arc::downgrade(&entrance);
+            tokio::spawn(self.clone().serve(Subscribers::new(pending, entrance.control.clone()), analyser.clone()));
+            entrance
+        })
     }
 
-    /// Takes the outdated subscribers out of the stream, until their queries have been analysed again. They
-    /// confirm nothing meanwhile, and the others need not wait.
-    fn analyse_again(&mut self, is_outdated: impl FnMut(&mut Subscriber) -> bool) {
-        for subscriber in self.active.extract_if(.., is_outdated) {
-            self.analysing.spawn(subscriber.analyse_again());
-        }
+    /// Runs a stream until it fails or has no subscribers.
+    async fn serve(self: Arc<Self>, mut subscribers: Subscribers, analyser: Arc<Analyser>) {
+        let error = self.connect_and_stream(&mut subscribers, &analyser.servers).await.err();
+        self.obstacle.clear();
+        self.has_copy_failed.store(error.is_some() && subscribers.is_copy_unproven, Relaxed);
+        subscribers.end_all(&error.unwrap_or(FollowError::StreamClosed)).await;
     }
 
-    /// Waits until no analysis is left. Nothing is lost if this is cancelled.
-    async fn finish_analyses(&mut self) {
-        while let Some(analysed) = self.analysing.join_next().await {
-            // A subscriber that was dropped has ended its subscription.
-            self.analysed.extend(analysed.ok());
-        }
-    }
-
-    async fn wait_until_empty(&mut self) {
-        while !self.is_empty() {
-            sleep(PING_INTERVAL / 4).await;
-            self.update();
-        }
-    }
-
-    /// Runs the stream until it fails or has no subscribers.
-    async fn serve(mut self, servers: &PostgresServers) {
-        let error = self.stream(servers).await.err();
-        self.feed.obstacle.clear();
-        self.feed.has_copy_failed.store(error.is_some() && self.is_copy_unproven, Relaxed);
-        let error = error.unwrap_or(FollowError::StreamClosed);
-        self.pending.close();
-        while let Some(newcomer) = self.pending.recv().await {
-            self.active.push(newcomer);
-        }
-        for subscriber in self.active.iter_mut().chain(&mut self.analysed) {
-            subscriber.end(error.clone()).await;
-        }
-    }
-
-    async fn stream(&mut self, servers: &PostgresServers) -> Result<(), FollowError> {
-        let control = DirectConnection::open(servers).await?;
-        control.server.check()?;
+    async fn connect_and_stream(
+        &self,
+        subscribers: &mut Subscribers,
+        servers: &PostgresServers,
+    ) -> Result<(), FollowError> {
+        let direct = DirectConnection::open(servers).await?;
+        direct.server.check()?;
+        direct.client().batch_execute(&format!("{BARRIER_SETTINGS}; {READ_SETTINGS}")).await?;
         tokio::select! {
-            ended = async { StreamReader::start(&control, servers.tls(), self).await?.run().await } => ended,
-            Err(error) = keep_pinging(control.client()) => Err(error),
+            ended = self.stream(subscribers, &direct, servers) => ended,
+            Err(error) = keep_pinging(direct.client()) => Err(error),
         }
+    }
+
+    async fn stream(
+        &self,
+        subscribers: &mut Subscribers,
+        direct: &DirectConnection,
+        servers: &PostgresServers,
+    ) -> Result<(), FollowError> {
+        let connecting = Replication::connect(&direct.address, servers.tls(), &direct.server);
+        let mut replication = timeout(CONNECT_TIME_MAX, connecting).await.map_err(io::Error::from)??;
+        let slot = slot::name_for(direct);
+        let is_copy = tokio::select! {
+            is_copy = slot::acquire(&mut replication, &slot, direct, self) => is_copy?,
+            () = subscribers.wait_until_left() => return slot::cancel(&slot, direct).await,
+        };
+        self.obstacle.clear();
+
+        let mut catalog = CatalogCheck::new(direct).await?;
+        let mut old_rows = OldRows::new(direct, servers.tls());
+        let standby = Standby::new(direct, subscribers, &mut catalog, &mut old_rows);
+        if let Some(start) = standby.run(&mut replication, &slot).await? {
+            subscribers.is_copy_unproven = is_copy;
+            replication.start(&slot, start.position).await?;
+            StreamReader::new(direct, subscribers, &mut replication, (catalog, old_rows), start).run().await?;
+        }
+        Ok(replication.close().await?)
     }
 }
 

@@ -1,67 +1,65 @@
 //! [`StreamReader`]: reads a database's commits, reports them once they are visible, and confirms that it is current.
 
-use std::{
-    collections::{HashMap, HashSet},
-    io,
-    time::Duration,
-};
+use std::{io, time::Duration};
 
-use futures_util::{
-    FutureExt, TryFutureExt,
-    future::{join_all, try_join},
-};
+use futures_util::{FutureExt, future::join_all};
 use larder_core::{LogLimit, internal::CONFIRMATION_INTERVAL};
 use tokio::time::{Instant, sleep_until, timeout};
-use tokio_postgres::types::Type;
+use tokio_postgres::{Error, types::Type};
 
 use super::{
-    READ_SETTINGS, Subscribers,
+    catalog::CatalogCheck,
+    lookups::{FoundKeys, Lookups},
     old_rows::OldRows,
     pgoutput::{Decoder, Message},
     row::RowChange,
-    slot,
     subscriber::Subscriber,
-    visibility::wait_until_visible,
+    subscribers::Subscribers,
+    visibility::{Snapshot, forget_visible, wait_until_visible},
     wire::{Replication, Streamed},
 };
-use crate::postgres::{
-    follow::{
-        FollowError,
-        analysis::{Needs, merge_needs},
-        server::{DirectConnection, check_settings},
-    },
-    servers::CONNECT_TIME_MAX,
-    tls::PostgresTls,
-    watch::{CatalogWatch, Fingerprint, Fingerprinter},
+use crate::{
+    postgres::follow::{FollowError, server::DirectConnection},
+    root_cause,
 };
-
-/// A barrier must not wait for a standby.
-const BARRIER_SETTINGS: &str = "SET synchronous_commit = local";
 
 /// How many changes wait for their old rows at most, and how much memory they may take. One statement reads all of them.
 const BATCH_LEN_MAX: usize = 500;
 const BATCH_SIZE_MAX: usize = 1 << 20;
 
-/// The least time between two reports. Each costs queries and a round of calls to all members, however much it covers.
+/// The least time between two reports of a sustained stream. Each costs queries and a call to each member, however much
+/// it covers.
 const REPORT_INTERVAL: Duration = Duration::from_millis(8);
+
+/// After a lull, this many reports need not wait, so that a few commits which follow each other closely are not delayed.
+const REPORT_BURST: u32 = 8;
+
+/// How long the stream may take to reach a new snapshot by itself, before a barrier makes the server flush its WAL.
+const SUCCESSOR_WAIT: Duration = Duration::from_millis(40);
 
 /// How long the server may send nothing while a message is awaited. It sends keepalives every 30 s by default.
 const SILENCE_MAX: Duration = Duration::from_secs(90);
 
-pub(super) struct StreamReader<'feed> {
-    control: &'feed DirectConnection,
-    subscribers: &'feed mut Subscribers,
-    replication: Replication,
+/// Where a stream begins to decode.
+pub(super) struct StreamStart {
+    pub(super) position: u64,
+    /// Another node has reported the commits that this shows, also those after `position`.
+    pub(super) reported: Option<Snapshot>,
+}
+
+pub(super) struct StreamReader<'stream, 'feed> {
+    direct: &'feed DirectConnection,
+    subscribers: &'stream mut Subscribers,
+    replication: &'stream mut Replication,
     decoder: Decoder,
-    /// What the subscribers need of each table's rows.
-    needs: Needs,
+    catalog: CatalogCheck<'feed>,
+    lookups: Lookups<'feed>,
+    /// [`StreamStart::reported`], until the stream has caught up.
+    reported: Option<Snapshot>,
     /// The changes that have been read, but not given to the subscribers yet, and the memory that they take.
     batch: Vec<RowChange>,
     batch_size: usize,
     old_rows: OldRows<'feed>,
-    fingerprinter: Fingerprinter,
-    /// Covers the queries of all subscribers, as of their last check.
-    fingerprint: Option<Fingerprint>,
     is_in_transaction: bool,
     /// The transactions that have been read, but may not be visible yet.
     unseen: Vec<u32>,
@@ -81,77 +79,69 @@ enum Step {
     Read,
 }
 
-impl<'feed> StreamReader<'feed> {
-    pub(super) async fn start(
-        control: &'feed DirectConnection,
-        tls: PostgresTls,
-        subscribers: &'feed mut Subscribers,
-    ) -> Result<Self, FollowError> {
-        control.client().batch_execute(&format!("{BARRIER_SETTINGS}; {READ_SETTINGS}")).await?;
-        let connecting = Replication::connect(&control.address, tls.clone(), &control.server);
-        let mut replication = timeout(CONNECT_TIME_MAX, connecting).await.map_err(io::Error::from)??;
-        let (slot, feed) = (slot::name_for(control), subscribers.feed.clone());
-        subscribers.is_copy_unproven = tokio::select! {
-            is_copy = slot::acquire(&mut replication, &slot, control, &feed) => is_copy?,
-            () = subscribers.wait_until_empty() => {
-                slot::cancel(&slot, control).await?;
-                return Err(FollowError::StreamClosed);
-            }
-        };
-        feed.obstacle.clear();
-        replication.start(&slot).await?;
-        Ok(Self {
-            control,
+impl<'stream, 'feed> StreamReader<'stream, 'feed> {
+    pub(super) fn new(
+        direct: &'feed DirectConnection,
+        subscribers: &'stream mut Subscribers,
+        replication: &'stream mut Replication,
+        (catalog, old_rows): (CatalogCheck<'feed>, OldRows<'feed>),
+        start: StreamStart,
+    ) -> Self {
+        Self {
+            direct,
             subscribers,
             replication,
             decoder: Decoder::default(),
-            needs: Needs::new(),
+            catalog,
+            lookups: Lookups::new(direct.client()),
+            reported: start.reported,
             batch: Vec::new(),
             batch_size: 0,
-            old_rows: OldRows::new(control, tls),
-            fingerprinter: Fingerprinter::with_publication(control.client()).await?,
-            fingerprint: None,
+            old_rows,
             is_in_transaction: false,
             unseen: Vec::new(),
             barrier: None,
             has_looked_up: false,
             lookup_warnings: LogLimit::default(),
-            received: 0,
+            received: start.position,
             confirmed: 0,
-        })
+        }
     }
 
     /// Runs until no subscriber is left.
     pub(super) async fn run(mut self) -> Result<(), FollowError> {
-        let mut confirm_at = Instant::now();
-        let mut report_at = Instant::now();
-        loop {
-            match self.next_step(confirm_at, report_at).await? {
+        self.old_rows.begin_reading();
+        let mut step = Step::Confirm;
+        let (mut confirm_at, mut report_at) = (Instant::now(), Instant::now());
+        while !self.subscribers.have_left() {
+            match step {
                 Step::Renew if self.old_rows.has_successor() => self.pass_barrier().await?,
                 Step::Renew => self.take_successor().await?,
                 Step::Confirm => {
-                    self.update_subscribers()?;
-                    if self.subscribers.is_empty() {
-                        return Ok(self.replication.close().await?);
-                    }
                     confirm_at = Instant::now() + CONFIRMATION_INTERVAL;
                     self.confirm().await?;
                 }
                 Step::Read => {
-                    report_at = Instant::now() + REPORT_INTERVAL;
-                    self.read_what_has_arrived(report_at).await?;
+                    let now = Instant::now();
+                    let saved_up = now.checked_sub(REPORT_INTERVAL * REPORT_BURST).unwrap_or(now);
+                    report_at = report_at.max(saved_up) + REPORT_INTERVAL;
+                    self.read_what_has_arrived(now + REPORT_INTERVAL).await?;
                     if self.subscribers.active.iter().any(|subscriber| !subscriber.affected.is_empty()) {
                         self.report().await?;
                     }
                 }
             }
+            if self.unseen.is_empty() {
+                self.subscribers.control.pass(self.received);
+            }
             self.old_rows.advance_to(self.received).await;
+            step = self.next_step(confirm_at, report_at).await?;
         }
+        Ok(())
     }
 
     async fn next_step(&mut self, confirm_at: Instant, report_at: Instant) -> io::Result<Step> {
-        let (renew_at, feed) = (self.old_rows.renew_at(), self.subscribers.feed.clone());
-        let is_analysing = !self.subscribers.analysing.is_empty();
+        let (renew_at, control) = (self.old_rows.renew_at(), self.subscribers.control.clone());
         let readable = async {
             // Meanwhile the changes gather in the socket, where they cost nothing.
             if Instant::now() < report_at {
@@ -163,26 +153,24 @@ impl<'feed> StreamReader<'feed> {
             biased;
             () = sleep_until(renew_at.unwrap_or(confirm_at)), if renew_at.is_some() => Ok(Step::Renew),
             () = sleep_until(confirm_at) => Ok(Step::Confirm),
-            () = self.subscribers.finish_analyses(), if is_analysing => Ok(Step::Confirm),
-            () = feed.hasten.notified() => Ok(Step::Confirm),
+            () = self.subscribers.wait_for_change() => Ok(Step::Confirm),
+            () = control.hasten.notified() => Ok(Step::Confirm),
             readable = readable => readable.map(|()| Step::Read),
         }
-    }
-
-    fn update_subscribers(&mut self) -> Result<(), FollowError> {
-        if self.subscribers.update() {
-            self.fingerprint = None;
-        }
-        let subscribers = &self.subscribers.active;
-        let has_moved = subscribers.iter().any(|subscriber| subscriber.analysis.server.id != self.control.server.id);
-        if has_moved { Err(FollowError::Moved) } else { Ok(()) }
     }
 
     /// Reports every commit from before this call, and tells the subscribers so.
     async fn confirm(&mut self) -> Result<(), FollowError> {
         let as_of = Instant::now();
         let position = self.received;
-        self.check_catalog().await?;
+        if self.catalog.run(self.subscribers).await? {
+            self.lookups.forget_statements();
+            self.old_rows.track(&self.catalog.needs);
+            // The held snapshot and the remembered rows may be from before a migration. Their successor takes over at the
+            // barrier, and until then a changed query invalidates everything, and a new one has nothing to invalidate.
+            self.take_successor().await?;
+        }
+        self.subscribers.active.iter_mut().for_each(Subscriber::account_for_migration);
         // A lookup may see a row that a later commit has moved, and so miss the keys that the row had before. That commit
         // covers them, so it is needed too, and its own lookups are shorter by one table.
         let depth = self.subscribers.active.iter().map(Subscriber::lookup_depth).max().unwrap_or(0);
@@ -193,9 +181,9 @@ impl<'feed> StreamReader<'feed> {
                 break;
             }
         }
-        for subscriber in &mut self.subscribers.active {
-            subscriber.confirm(as_of).await;
-        }
+        self.reported = None;
+        self.subscribers.control.pass(self.received);
+        self.subscribers.active.iter_mut().for_each(|subscriber| subscriber.confirm(Some(as_of)));
         self.subscribers.is_copy_unproven = false;
         // This position is from before the check of the settings, so it can't stand in for a synchronous standby's. All
         // commits before it are visible by now, so a listener that copies the slot need not know of them.
@@ -203,32 +191,10 @@ impl<'feed> StreamReader<'feed> {
         Ok(self.replication.confirm(position).await?)
     }
 
-    async fn check_catalog(&mut self) -> Result<(), FollowError> {
-        let client = self.control.client();
-        let all = CatalogWatch::union(self.subscribers.active.iter().map(|it| &*it.analysis.watch));
-        let ((), fingerprint) =
-            try_join(check_settings(client), self.fingerprinter.take(client, &all).err_into()).await?;
-        if self.fingerprint.as_ref() == Some(&fingerprint) {
-            return Ok(());
-        }
-        let mut fingerprints = HashMap::new();
-        for watch in HashSet::<_>::from_iter(self.subscribers.active.iter().map(|it| it.analysis.watch.clone())) {
-            fingerprints.insert(watch.clone(), self.fingerprinter.take(client, &watch).await?);
-        }
-        let len = self.subscribers.active.len();
-        self.subscribers.analyse_again(|it| fingerprints.get(&it.analysis.watch) != Some(&it.analysis.fingerprint));
-        self.fingerprint = (self.subscribers.active.len() == len).then_some(fingerprint);
-        self.needs = merge_needs(self.subscribers.active.iter().map(|subscriber| &subscriber.query.needs));
-        self.old_rows.track(&self.needs);
-        // The held snapshot and the remembered rows may be from before a migration. Their successor takes over at the next
-        // barrier, and until then a query that rejoins invalidates everything, and a new one has nothing to invalidate.
-        self.take_successor().await
-    }
-
     async fn take_successor(&mut self) -> Result<(), FollowError> {
         if self.old_rows.renew_at().is_some() {
-            wait_until_visible(self.control.client(), &mut self.unseen).await?;
-            self.old_rows.take_successor().await;
+            wait_until_visible(self.direct.client(), &mut self.unseen).await?;
+            self.old_rows.take_successor(self.received, SUCCESSOR_WAIT).await;
         }
         Ok(())
     }
@@ -236,10 +202,9 @@ impl<'feed> StreamReader<'feed> {
     /// Commits a message, and reports everything that comes before it in the stream. A position in the WAL would not do,
     /// because asynchronous commits are visible before the server sends them.
     async fn pass_barrier(&mut self) -> Result<(), FollowError> {
-        // The stream has the other listener's barriers too, but only one of this session is under way at a time.
-        let content = self.control.server.process.to_string();
-        let emit = "SELECT pg_logical_emit_message(true, 'larder', $1)";
-        self.control.client().execute_typed(emit, &[(&content, Type::TEXT)]).await?;
+        // The stream has other listeners' barriers too, but only one of this session is under way at a time.
+        let content = self.direct.server.process.to_string();
+        emit_barrier(self.direct, &content).await?;
         self.barrier = Some(content);
         while self.barrier.is_some() || self.is_in_transaction {
             self.read_next().await?;
@@ -281,6 +246,7 @@ impl<'feed> StreamReader<'feed> {
                 self.unseen.extend(writer);
                 self.received = self.received.max(end);
             }
+            Message::Row(change) if self.reported.as_ref().is_some_and(|it| it.shows(change.transaction)) => {}
             Message::Row(change) => {
                 self.batch_size += change.size();
                 self.batch.push(change);
@@ -307,7 +273,7 @@ impl<'feed> StreamReader<'feed> {
 
     async fn read_message(&mut self) -> io::Result<Message> {
         match self.replication.next().await? {
-            Streamed::Data(mut data) => return self.decoder.decode(&mut data, &self.needs).await,
+            Streamed::Data(mut data) => return self.decoder.decode(&mut data, &self.catalog.needs).await,
             Streamed::Keepalive { position, wants_reply } => {
                 self.received = self.received.max(position);
                 if wants_reply {
@@ -321,21 +287,56 @@ impl<'feed> StreamReader<'feed> {
 
     /// Finds the old rows of the waiting changes, and applies the subscribers' rules to them.
     async fn apply_batch(&mut self) {
-        self.old_rows.complete(&mut self.batch, &self.needs).await;
+        self.old_rows.complete(&mut self.batch, &self.catalog.needs).await;
         for change in self.batch.drain(..) {
             for subscriber in &mut self.subscribers.active {
-                subscriber.affected.add_change(&subscriber.query.rules, &change);
+                subscriber.affected.add_change(&subscriber.query, &change);
             }
         }
         self.batch_size = 0;
     }
 
     async fn report(&mut self) -> Result<(), FollowError> {
-        let client = self.control.client();
-        wait_until_visible(client, &mut self.unseen).await?;
+        let client = self.direct.client();
         let subscribers = &mut self.subscribers.active;
-        self.has_looked_up |= subscribers.iter().any(|subscriber| subscriber.affected.has_lookups());
-        join_all(subscribers.iter_mut().map(|subscriber| subscriber.report(client, &self.lookup_warnings))).await;
+        // The commits are nearly always visible by now, so the lookups follow that question without waiting for its answer.
+        let (checked, mut found) =
+            tokio::join!(biased; forget_visible(client, &mut self.unseen), look_up(&self.lookups, subscribers));
+        checked?;
+        if !self.unseen.is_empty() {
+            wait_until_visible(client, &mut self.unseen).await?;
+            found = look_up(&self.lookups, subscribers).await;
+        }
+        self.has_looked_up |= !found.is_empty();
+        for (subscriber, found) in subscribers.iter_mut().filter(|it| it.affected.has_lookups()).zip(found) {
+            if let Err(error) = &found
+                && let Some(skipped) = self.lookup_warnings.admit(())
+            {
+                let error = root_cause(error);
+                tracing::warn!(
+                    error,
+                    skipped,
+                    "a lookup has failed, so its group is reloaded: see `larder explain` for indexes"
+                );
+            }
+            subscriber.affected.add_found(found.ok(), &subscriber.query.rules);
+        }
+        subscribers
+            .iter_mut()
+            .filter(|it| it.affected.changes > 0 || !it.affected.is_empty())
+            .for_each(Subscriber::report);
         Ok(())
     }
+}
+
+/// Returns a result for each subscriber that has lookups.
+async fn look_up(lookups: &Lookups<'_>, subscribers: &[Subscriber]) -> Vec<Result<FoundKeys, Error>> {
+    let waiting = subscribers.iter().filter(|subscriber| subscriber.affected.has_lookups());
+    join_all(waiting.map(|subscriber| lookups.run(&subscriber.affected, &subscriber.query.rules))).await
+}
+
+/// Commits a message that comes back through the stream, after all earlier commits.
+pub(super) async fn emit_barrier(direct: &DirectConnection, content: &str) -> Result<(), Error> {
+    let emit = "SELECT pg_logical_emit_message(true, 'larder', $1)";
+    direct.client().execute_typed(emit, &[(&content, Type::TEXT)]).await.map(drop)
 }

@@ -22,9 +22,7 @@ const VISIBILITY_PAUSE_MAX: Duration = Duration::from_millis(100);
 pub(super) async fn wait_until_visible(client: &Client, transactions: &mut Vec<u32>) -> Result<(), FollowError> {
     let began = Instant::now();
     while !transactions.is_empty() {
-        let snapshot = query_text(client, "SELECT pg_current_snapshot()").await?.unwrap_or_default();
-        let snapshot = Snapshot::parse(&snapshot)?;
-        transactions.retain(|transaction| !snapshot.shows(*transaction));
+        forget_visible(client, transactions).await?;
         if began.elapsed() > INVISIBLE_TIME_MAX {
             return Err(FollowError::VisibilityTimeout(INVISIBLE_TIME_MAX));
         }
@@ -37,8 +35,17 @@ pub(super) async fn wait_until_visible(client: &Client, transactions: &mut Vec<u
     Ok(())
 }
 
+/// Removes those of the `transactions` that are visible by now.
+pub(super) async fn forget_visible(client: &Client, transactions: &mut Vec<u32>) -> Result<(), FollowError> {
+    if !transactions.is_empty() {
+        let snapshot = Snapshot::parse(&query_text(client, "SELECT pg_current_snapshot()").await?.unwrap_or_default())?;
+        transactions.retain(|transaction| !snapshot.shows(*transaction));
+    }
+    Ok(())
+}
+
 /// The stream has only the lower 32 bits of a transaction's ID, which wrap around.
-#[derive(PartialEq, Eq)]
+#[derive(Clone, PartialEq, Eq)]
 pub(super) struct Snapshot {
     end: u32,
     running: Vec<u32>,

@@ -18,6 +18,7 @@ use tokio_postgres::{
     Config,
     config::{self, Host, SslMode, SslNegotiation},
     tls::{MakeTlsConnect, TlsConnect},
+    types::PgLsn,
 };
 
 use super::row::TEXT_SETTINGS;
@@ -93,11 +94,11 @@ impl Replication {
         }
     }
 
-    /// Streams the commits from the position of `slot` on.
-    pub(super) async fn start(&mut self, slot: &str) -> io::Result<()> {
+    /// Streams the commits from `position` on, or from that of `slot` if that is later.
+    pub(super) async fn start(&mut self, slot: &str, position: u64) -> io::Result<()> {
         let options = "proto_version '2', streaming 'on', publication_names 'larder', messages 'true'";
-        self.send(|output| frontend::query(&format!("START_REPLICATION SLOT {slot} LOGICAL 0/0 ({options})"), output))
-            .await?;
+        let command = format!("START_REPLICATION SLOT {slot} LOGICAL {} ({options})", PgLsn::from(position));
+        self.send(|output| frontend::query(&command, output)).await?;
         self.skip_to(b'W').await
     }
 

@@ -32,6 +32,33 @@ async fn changed_definition_invalidates_the_group() {
 
 #[tokio::test]
 #[ignore = "needs postgres"]
+async fn migration_invalidates_the_group_only_if_its_results_may_differ() {
+    let (server, admin) = start_with(&format!("{SHOP}; CREATE ROLE visitor"));
+    let mut named = Feed::after_set_up(&admin, &origin(&server.url(), LIST)).await;
+    let mut starred = Feed::of(&origin(&server.url(), "SELECT * FROM products WHERE id = $1")).await.unwrap();
+    for (migration, expected) in [
+        ("ALTER TABLE products ADD age int", ["", "all"]),
+        ("ALTER TABLE products ADD kind text NOT NULL DEFAULT 'food'", ["", "all"]),
+        ("ALTER TABLE products DROP age", ["", "all"]),
+        ("GRANT SELECT ON products TO visitor", ["", ""]),
+        ("CREATE INDEX ON products (name)", ["", ""]),
+        ("ALTER TABLE products ADD size int; UPDATE products SET name = 'ham' WHERE id = 1", ["category:7", "1 all"]),
+        ("UPDATE products SET category = 9 WHERE id = 1", ["category:7 category:9", "1"]),
+        (
+            "BEGIN; ALTER TABLE products ENABLE ROW LEVEL SECURITY; COMMIT; ALTER TABLE products DISABLE ROW LEVEL SECURITY",
+            ["all", "all"],
+        ),
+        ("ALTER TABLE products ALTER name TYPE text USING upper(name)", ["all", "all"]),
+        ("ALTER TABLE products RENAME name TO former; ALTER TABLE products RENAME kind TO name", ["all", "all"]),
+        ("ALTER TABLE products DROP name, ADD name text", ["all", "all"]),
+    ] {
+        admin.run(migration);
+        assert_eq!([named.sync().await.unwrap(), starred.sync().await.unwrap()], expected, "{migration}");
+    }
+}
+
+#[tokio::test]
+#[ignore = "needs postgres"]
 async fn change_of_what_a_query_may_use_indirectly_invalidates_the_group() {
     let (server, admin) = start_with(
         "CREATE ROLE reader LOGIN REPLICATION; CREATE ROLE tenants; ALTER ROLE reader SET search_path = tenant, public;

@@ -7,14 +7,14 @@ mod moves;
 mod old_rows;
 mod setup;
 mod slots;
+mod standby;
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
-use futures_util::StreamExt;
 use larder_core::{
     Found, Loader,
     changes::Changed,
-    internal::{FeedEvent, OriginScope, QuerySubscription},
+    internal::{FeedEvent, OriginScope, QueryHazard, QuerySubscription},
 };
 use larder_origin::{Explanation, PostgresConfig, PostgresOrigin, SqlFormat};
 use larder_testkit::{
@@ -22,7 +22,10 @@ use larder_testkit::{
     poll::poll_until,
     servers::postgres::{Admin, LOGICAL_SETTINGS, PostgresServer},
 };
-use tokio::time::{Instant, timeout};
+use tokio::{
+    sync::mpsc,
+    time::{Instant, sleep, timeout},
+};
 use tokio_postgres::{Client, NoTls};
 
 use super::{origin_on_node, pooled::PgBouncer};
@@ -99,12 +102,32 @@ async fn load_text(origin: &PostgresOrigin, generation: u64, key: &str) -> Strin
     String::from_utf8_lossy(&value).into_owned()
 }
 
-struct Feed(QuerySubscription);
+struct Feed {
+    subscription: QuerySubscription,
+    events: mpsc::UnboundedReceiver<FeedEvent>,
+    hazards: Vec<QueryHazard>,
+    /// The last table whose changes have invalidated everything.
+    table: Option<Arc<str>>,
+}
 
 impl Feed {
+    async fn standing_by(origin: &PostgresOrigin) -> Result<Self, String> {
+        let (sender, events) = mpsc::unbounded_channel();
+        // The stream may outlive the test's end of the channel.
+        let sink = Arc::new(move |event| drop(sender.send(event)));
+        let subscribed = timeout(TIMEOUT, origin.query_feed().unwrap().subscribe(sink)).await.expect("an answer");
+        Ok(Self {
+            subscription: subscribed.map_err(|error| error.to_string())?,
+            events,
+            hazards: Vec::new(),
+            table: None,
+        })
+    }
+
     async fn of(origin: &PostgresOrigin) -> Result<Self, String> {
-        let subscribed = timeout(TIMEOUT, origin.query_feed().unwrap().subscribe()).await.expect("an answer");
-        subscribed.map(Self).map_err(|error| error.to_string())
+        let feed = Self::standing_by(origin).await?;
+        feed.subscription.stream.decode();
+        Ok(feed)
     }
 
     async fn after_set_up(admin: &Admin, origin: &PostgresOrigin) -> Self {
@@ -113,14 +136,24 @@ impl Feed {
     }
 
     async fn next(&mut self) -> Result<FeedEvent, String> {
-        let event = timeout(TIMEOUT, self.0.events.next()).await.expect("an event").expect("an error before the end");
-        event.map_err(|error| error.to_string())
+        let event = tokio::select! {
+            biased;
+            Some(event) = self.events.recv() => event,
+            error = &mut self.subscription.end => return Err(error.to_string()),
+            () = sleep(TIMEOUT) => panic!("no event"),
+        };
+        match &event {
+            FeedEvent::Hazards(hazards) => self.hazards.clone_from(hazards),
+            FeedEvent::Changes { table: Some(table), .. } => self.table = Some(table.clone()),
+            FeedEvent::Changes { .. } | FeedEvent::Current(_) => {}
+        }
+        Ok(event)
     }
 
     /// Returns what is invalidated until the feed has confirmed all earlier commits.
     async fn sync(&mut self) -> Result<String, String> {
         let (began, mut names) = (Instant::now(), Vec::new());
-        self.0.hasten.notify_one();
+        self.subscription.stream.hasten();
         loop {
             match self.next().await? {
                 FeedEvent::Changes { scopes, .. } => names.extend(scopes.iter().map(|scope| match scope {
@@ -158,6 +191,7 @@ async fn change_invalidates_only_the_keys_that_it_can_affect() {
         admin.run(write);
         assert_eq!(feed.sync().await.unwrap(), expected, "{write}");
     }
+    assert_eq!(feed.table.as_deref(), Some("public.prices"));
 }
 
 #[tokio::test]

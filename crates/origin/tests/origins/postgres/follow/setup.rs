@@ -1,6 +1,5 @@
 //! Tests the explanation, and that its statements can't harm the application.
 
-use larder_core::internal::QueryHazard;
 use larder_testkit::servers::postgres::psql;
 
 use super::*;
@@ -19,13 +18,9 @@ async fn set_up_as(server: &PostgresServer, user: &str, select: &str) -> Option<
     first_error.map(|error| error.as_db_error().unwrap().message().to_owned())
 }
 
-/// Returns the hazards that a feed reports next.
 async fn hazards(feed: &mut Feed) -> Vec<QueryHazard> {
-    loop {
-        if let FeedEvent::Hazards(hazards) = feed.next().await.unwrap() {
-            return hazards;
-        }
-    }
+    feed.sync().await.unwrap();
+    feed.hazards.clone()
 }
 
 #[tokio::test]
@@ -266,7 +261,6 @@ async fn hazard_is_reported_exactly_while_the_server_refuses_updates() {
         ),
     ] {
         admin.run(migration);
-        feed.sync().await.unwrap();
         assert_eq!(psql(&server.url(), "UPDATE t SET v = 1").is_none(), cure.is_some(), "{migration}");
         match (&hazards(&mut feed).await[..], cure) {
             ([], None) => {}

@@ -2,7 +2,11 @@
 
 use std::pin::pin;
 
-use super::{guards::set_standby_names, *};
+use super::{guards::set_standby_names, standby::vouch, *};
+
+async fn first_sync(origin: &PostgresOrigin) -> Result<String, String> {
+    Feed::of(origin).await?.sync().await
+}
 
 #[tokio::test]
 #[ignore = "needs postgres"]
@@ -12,8 +16,11 @@ async fn successor_does_not_wait_for_an_open_transaction_and_reports_it() {
     writer.run("BEGIN; UPDATE products SET category = 9 WHERE id = 1");
     for _ in 0..3 {
         admin.run("UPDATE products SET name = name || '!' WHERE id = 2");
-        feed = Feed::of(&origin_elsewhere(&server, LIST)).await.unwrap();
-        assert_eq!(feed.sync().await.unwrap(), "", "the commits before a subscription are not its concern");
+        let successor = Feed::standing_by(&origin_elsewhere(&server, LIST)).await.unwrap();
+        assert_eq!(vouch(&mut feed, &successor).await, "category:8");
+        feed = successor;
+        feed.subscription.stream.decode();
+        assert_eq!(feed.sync().await.unwrap(), "", "its predecessor has reported the earlier commits");
         poll_until(TIMEOUT, "the predecessor's end", async || count(&admin, "pg_replication_slots") == 1).await;
     }
     writer.run("COMMIT");
@@ -34,7 +41,7 @@ async fn slot_is_not_confirmed_beyond_a_commit_that_is_still_invisible() {
     wait_for_row(&admin, "pg_stat_activity WHERE wait_event = 'SyncRep'").await;
     wait_for_row(&admin, "pg_stat_replication WHERE sent_lsn >= pg_current_wal_flush_lsn()").await;
     assert!(timeout(Duration::from_millis(500), predecessor.sync()).await.is_err());
-    let mut subscribed = pin!(Feed::of(&successor));
+    let mut subscribed = pin!(first_sync(&successor));
     let is_early = timeout(Duration::from_secs(2), &mut subscribed).await.is_ok();
     assert!(!is_early, "a load could cache the rows from before that commit");
     set_standby_names(&admin, "").await;
@@ -70,6 +77,6 @@ async fn slot_that_is_stuck_is_not_copied_twice() {
     admin.run("UPDATE products SET views = 1");
     set_up(&admin, &origin).await;
     // Since version 18, the server skips a missing publication.
-    assert_eq!(Feed::of(&origin).await.is_ok(), has_version(&admin, 18));
-    Feed::of(&origin).await.unwrap();
+    assert_eq!(first_sync(&origin).await.is_ok(), has_version(&admin, 18));
+    first_sync(&origin).await.unwrap();
 }

@@ -16,6 +16,7 @@ mod claims;
 mod consent;
 mod entries;
 mod fields;
+mod following;
 mod locks;
 mod mapping;
 mod marks;

@@ -72,6 +72,8 @@ oneof! {
             query: Option<u64>,
             confirmed as confirmed_ms: Option<MillisCeil>,
         };
+        Following(answer) <=> Following(answer);
+        ChangesApplied { latest_load } <=> ChangesApplied { latest_load: HybridTime };
 
         // Locks and fill tickets.
         Lock(LockReply::Acquired(granted)) <=> LockAcquired { granted: Option<proto::GrantedLock> };
@@ -153,6 +155,8 @@ fn is_expected(call: &ControlCall, outcome: &Outcome) -> bool {
         ControlCall::Raise { .. } => matches!(outcome, Outcome::Raised(_)),
         ControlCall::Marks { .. } => matches!(outcome, Outcome::Marks(_)),
         ControlCall::Feed { .. } => matches!(outcome, Outcome::Feed(_)),
+        ControlCall::Following(_) => matches!(outcome, Outcome::Following(_)),
+        ControlCall::ReportChanges(_) => matches!(outcome, Outcome::ChangesApplied(_)),
         ControlCall::Lock(LockCall::Acquire { .. }) => matches!(outcome, Outcome::LockAcquired(_)),
         ControlCall::Lock(LockCall::Renew { .. }) => matches!(outcome, Outcome::LockRenewed(_)),
         ControlCall::Lock(LockCall::Release { .. }) => matches!(outcome, Outcome::LockReleased(_)),

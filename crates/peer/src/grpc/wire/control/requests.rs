@@ -86,6 +86,8 @@ oneof! {
         Clock {} <=> AskClock {};
         AdoptInvalidations { group, pending } <=> AdoptInvalidations { pending: PendingList }, header.group;
         Feed { group, query, syncs } <=> AskFeed { query: Option<u64>, syncs: bool }, header.group;
+        Following(question) <=> AskFollowing(question);
+        ReportChanges(report) <=> ReportChanges(report);
 
         // Locks.
         Lock(LockCall::Acquire { name, token, ttl, wait })

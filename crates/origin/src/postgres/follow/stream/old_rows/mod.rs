@@ -22,7 +22,10 @@ use self::{
     recent::RecentRows,
     snapshot::{HeldSnapshot, SNAPSHOT_AGE_MAX, SnapshotSession},
 };
-use super::row::{Cell, Row, RowChange};
+use super::{
+    row::{Cell, Row, RowChange},
+    visibility::Snapshot,
+};
 use crate::postgres::{
     follow::{
         FollowError,
@@ -32,12 +35,9 @@ use crate::postgres::{
     tls::PostgresTls,
 };
 
-/// How long a snapshot is used before its successor is taken. With the successor's wait, no snapshot gets 200 ms old,
-/// which is too short to slow a busy table down or to fail an index build with a `lock_timeout`.
-const RENEWAL_PAUSE: Duration = Duration::from_millis(80);
-
-/// How long the stream may take to reach a successor by itself, before a barrier makes the server flush its WAL.
-const SUCCESSOR_WAIT: Duration = Duration::from_millis(40);
+/// How often a snapshot is taken. With its successor's wait, none gets older than about 200 ms, which is too short to slow a
+/// busy table down or to fail an index build with a `lock_timeout`.
+const RENEWAL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The pause after a snapshot could not be taken, as when the server has no connection left.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
@@ -105,16 +105,45 @@ impl<'feed> OldRows<'feed> {
         self.successor.is_some()
     }
 
-    /// Takes a new snapshot. All transactions that the stream has had must be visible.
-    pub(super) async fn take_successor(&mut self) {
-        match in_time(self.take_snapshot()).await {
+    /// Returns the position from which a stream has to read, so that the snapshots can be used.
+    pub(super) fn oldest_start(&self) -> Option<u64> {
+        self.held.as_ref().or(self.successor.as_ref()).map(|snapshot| snapshot.start)
+    }
+
+    pub(super) fn held_visibility(&self) -> Option<Snapshot> {
+        self.held.as_ref().map(|held| held.visibility.clone())
+    }
+
+    /// Uses the successor if there is no other snapshot. It has the old rows of the commits that it does not show.
+    pub(super) fn begin_reading(&mut self) {
+        self.held = self.held.take().or_else(|| self.successor.take());
+    }
+
+    /// Lets the successor wait for as long as the snapshots may be held. Returns `false` if that is over, and gives them up.
+    pub(super) fn wait_until_expiry(&mut self) -> bool {
+        let oldest = self.held.as_ref().or(self.successor.as_ref());
+        self.renew_at = oldest.map_or(self.renew_at, |snapshot| snapshot.taken_at + SNAPSHOT_AGE_MAX);
+        let has_time = Instant::now() < self.renew_at;
+        if !has_time {
+            self.release_all();
+        }
+        has_time
+    }
+
+    /// Takes a new snapshot if one is needed. All commits before `start` must be visible. The next step of the renewal is due
+    /// after `wait`, unless the snapshot has taken over by then.
+    pub(super) async fn take_successor(&mut self, start: u64, wait: Duration) {
+        if self.recent.is_empty() {
+            return;
+        }
+        match in_time(self.take_snapshot(start)).await {
             Ok(mut successor) => {
                 // If no transaction has ended, there is nothing to wait for.
                 if let Some(held) = self.held.as_ref().filter(|held| held.visibility == successor.visibility) {
                     successor.position = held.position;
                 }
                 self.successor = Some(successor);
-                self.renew_at = Instant::now() + SUCCESSOR_WAIT;
+                self.renew_at = Instant::now() + wait;
             }
             Err(error) => {
                 self.warn_of(&error);
@@ -124,13 +153,13 @@ impl<'feed> OldRows<'feed> {
         }
     }
 
-    async fn take_snapshot(&mut self) -> Result<HeldSnapshot, FollowError> {
+    async fn take_snapshot(&mut self, start: u64) -> Result<HeldSnapshot, FollowError> {
         let session = match (self.successor.take(), self.spare.take()) {
             (Some(successor), _) => successor.release().await?,
             (None, Some(spare)) => spare,
             (None, None) => SnapshotSession::open(self.control, self.tls.clone()).await?,
         };
-        session.take_snapshot().await
+        session.take_snapshot(start).await
     }
 
     /// Lets the successor take over if the stream has reached it. All changes before `position` must have been
@@ -139,7 +168,7 @@ impl<'feed> OldRows<'feed> {
         let Some(successor) = self.successor.take_if(|successor| successor.position <= position) else { return };
         self.recent.values_mut().for_each(|recent| recent.forget_shown_by(&successor.visibility));
         self.count_recent_size();
-        self.renew_at = Instant::now() + RENEWAL_PAUSE;
+        self.renew_at = successor.taken_at + RENEWAL_INTERVAL;
         if let Some(former) = self.held.replace(successor) {
             self.spare = in_time(former.release()).await.inspect_err(|error| self.warn_of(error)).ok();
         }

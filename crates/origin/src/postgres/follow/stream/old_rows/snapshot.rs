@@ -41,6 +41,8 @@ pub(super) struct HeldSnapshot {
     pub(super) visibility: Snapshot,
     /// A stream that has reached this position in the WAL has had every commit that the snapshot shows.
     pub(super) position: u64,
+    /// The snapshot shows every commit before this position.
+    pub(super) start: u64,
     pub(super) taken_at: Instant,
 }
 
@@ -58,13 +60,13 @@ impl SnapshotSession {
         Ok(Self(connection))
     }
 
-    pub(super) async fn take_snapshot(self) -> Result<HeldSnapshot, FollowError> {
+    pub(super) async fn take_snapshot(self, start: u64) -> Result<HeldSnapshot, FollowError> {
         let taken_at = Instant::now();
         let answer = query_text(&self.0.client, TAKE).await?.unwrap_or_default();
         let (snapshot, position) = answer.split_once(' ').unwrap_or_default();
         let visibility = Snapshot::parse(snapshot)?;
         let position = position.parse::<PgLsn>().map_err(|_| io::Error::other("a position is not understood"))?.into();
-        Ok(HeldSnapshot { session: self, visibility, position, taken_at })
+        Ok(HeldSnapshot { session: self, visibility, position, start, taken_at })
     }
 }
 

@@ -1,0 +1,101 @@
+//! [`PeerTable`]: what the other members have last said about this node's queries. It does no I/O.
+
+use std::{collections::BTreeMap, sync::Arc};
+
+use tokio::time::Instant;
+
+use super::{CALL_TIMEOUT, FOLLOW_LEASE, FollowedQuery};
+use crate::message::{ListenerRole, QueryStatus};
+
+#[derive(Default)]
+pub(super) struct PeerTable {
+    /// Has only the peers that are being asked regularly.
+    heard: BTreeMap<Arc<str>, PeerWord>,
+    /// When another member has last said that it can't reach a member.
+    unreached: BTreeMap<Arc<str>, Instant>,
+}
+
+/// The outcome of the last question to a peer.
+pub(super) struct PeerWord {
+    pub(super) asked_at: Instant,
+    /// The groups that the question has named, in the order of their names.
+    pub(super) groups: Arc<[Arc<str>]>,
+    /// One for each group, or none if the peer has not answered.
+    pub(super) statuses: Vec<QueryStatus>,
+    /// Since when it has not answered.
+    pub(super) silent_since: Option<Instant>,
+}
+
+/// What the peers do for one query.
+pub(super) struct Census {
+    /// The peers that have the same query.
+    pub(super) peers: Vec<(Arc<str>, QueryStatus)>,
+    /// When the oldest of the answers was asked for. `None` unless every member has answered or failed to.
+    pub(super) taken_at: Option<Instant>,
+    /// Whether a member that may be running has not answered.
+    pub(super) lacks_members: bool,
+}
+
+impl PeerWord {
+    fn confirms(&self) -> bool {
+        self.statuses.iter().any(|status| status.confirmed.is_some())
+    }
+}
+
+impl PeerTable {
+    pub(super) fn record(&mut self, peer: Arc<str>, mut word: PeerWord) {
+        let earlier = self.heard.get(&peer).and_then(|earlier| earlier.silent_since);
+        word.silent_since = word.silent_since.map(|since| earlier.unwrap_or(since));
+        self.heard.insert(peer, word);
+    }
+
+    pub(super) fn retain(&mut self, is_kept: impl Fn(&Arc<str>) -> bool) {
+        self.heard.retain(|name, _| is_kept(name));
+    }
+
+    pub(super) fn asked_at(&self, peer: &str) -> Option<Instant> {
+        Some(self.heard.get(peer)?.asked_at)
+    }
+
+    pub(super) fn confirms(&self, peer: &str) -> bool {
+        self.heard.get(peer).is_some_and(PeerWord::confirms)
+    }
+
+    pub(super) fn listens(&self, peer: &str) -> bool {
+        let has_role = |word: &PeerWord| word.statuses.iter().any(|status| status.role >= ListenerRole::Subscribing);
+        self.heard.get(peer).is_some_and(|word| has_role(word) || word.confirms())
+    }
+
+    pub(super) fn census(&self, members: &[Arc<str>], query: &FollowedQuery, is_down: impl Fn(&str) -> bool) -> Census {
+        let mut census = Census { peers: Vec::new(), taken_at: Some(Instant::now()), lacks_members: false };
+        for member in members {
+            let word = self.heard.get(member);
+            let Some((word, place)) = word.and_then(|it| Some((it, it.groups.binary_search(query.group()).ok()?)))
+            else {
+                census.taken_at = None;
+                continue;
+            };
+            census.taken_at = census.taken_at.map(|at| at.min(word.asked_at));
+            census.lacks_members |= word.silent_since.is_some() && !is_down(member);
+            let status = word.statuses.get(place).filter(|status| status.query == Some(query.id));
+            census.peers.extend(status.map(|status| (member.clone(), *status)));
+        }
+        census
+    }
+
+    /// Returns the peers that have not answered this node for as long as a lease.
+    pub(super) fn silent(&self) -> Vec<Arc<str>> {
+        let is_silent = |word: &PeerWord| word.silent_since.is_some_and(|since| since.elapsed() >= FOLLOW_LEASE);
+        self.heard.iter().filter(|(_, word)| is_silent(word)).map(|(name, _)| name.clone()).collect()
+    }
+
+    /// Records which members a peer can't reach. The peer itself is evidently running.
+    pub(super) fn note_unreached(&mut self, peer: &str, members: &[Arc<str>]) {
+        self.unreached.retain(|name, at| **name != *peer && at.elapsed() < CALL_TIMEOUT);
+        self.unreached.extend(members.iter().map(|member| (member.clone(), Instant::now())));
+    }
+
+    pub(super) fn is_unreached_by_another(&self, member: &str) -> bool {
+        self.unreached.get(member).is_some_and(|at| at.elapsed() < CALL_TIMEOUT)
+    }
+}
