@@ -31,8 +31,8 @@ const { PAUSE_MAX_MS, pause, unlessAborted, within } = require("./waits");
 const TIMEOUT_MAX_MS = 60_000;
 const INVALIDATED_MAX = 1_000;
 
-/** How long `invalidate` repeats a command. */
-const INVALIDATE_TIME_MS = 10_000;
+/** How long `invalidate` and `sync` repeat a command. */
+const REPEAT_TIME_MS = 10_000;
 
 /** In multiples of the timeout: how long a caller waits for other processes, and for the callers of its own. */
 const REMOTE_WAIT = 2;
@@ -111,6 +111,12 @@ class Cache {
     if (tagWords.length > 0) this.#flights.clear();
     names.forEach((name) => this.#flights.delete(name));
     await this.#tickets.track(this.#invalidateInParts([...names.map((name) => ["KEY", name]), ...tagWords]));
+  }
+
+  async sync() {
+    this.#checkWanted();
+    this.#flights.clear();
+    await this.#tickets.track(this.#sendUntilDone("LARDER.SYNC", []));
   }
 
   async close() {
@@ -232,20 +238,23 @@ class Cache {
   /** @param {string[][]} pairs */
   async #invalidateInParts(pairs) {
     for (let start = 0; start < pairs.length; start += INVALIDATED_MAX) {
-      await this.#invalidatePart(pairs.slice(start, start + INVALIDATED_MAX).flat());
+      await this.#sendUntilDone("LARDER.INVALIDATE", pairs.slice(start, start + INVALIDATED_MAX).flat());
     }
   }
 
-  /** @param {string[]} words */
-  async #invalidatePart(words) {
+  /**
+   * @param {string} command
+   * @param {string[]} words
+   */
+  async #sendUntilDone(command, words) {
     const startedAt = performance.now();
     const waited = () => performance.now() - startedAt;
     for (;;) {
       try {
-        await this.#connection.send(Math.max(INVALIDATE_TIME_MS - waited(), PAUSE_MAX_MS), "LARDER.INVALIDATE", words);
+        await this.#connection.send(Math.max(REPEAT_TIME_MS - waited(), PAUSE_MAX_MS), command, words);
         return;
       } catch (error) {
-        if (!isRetryable(error) || waited() >= INVALIDATE_TIME_MS) throw error;
+        if (!isRetryable(error) || waited() >= REPEAT_TIME_MS) throw error;
       }
       await pause(waited());
     }

@@ -106,6 +106,7 @@ function defineTests(connect) {
         assert.deepEqual(new Set(await Promise.all(keys.map((key) => cache.getOrLoad(key, load)))), new Set([value]));
       }
       await cache.invalidate({ keys });
+      await cache.sync();
     }
   });
 

@@ -25,7 +25,8 @@ const { within } = require("./waits");
 /** How long a command waits for the client to connect. */
 const CONNECT_TIME_MS = 2_000;
 
-const COMMANDS = ["LARDER.FETCH", "LARDER.FILL", "LARDER.NOTFOUND", "LARDER.ABANDON", "LARDER.INVALIDATE"];
+const KEYLESS = ["LARDER.INVALIDATE", "LARDER.SYNC"];
+const COMMANDS = ["LARDER.FETCH", "LARDER.FILL", "LARDER.NOTFOUND", "LARDER.ABANDON", ...KEYLESS];
 
 /** Makes node-redis return strings as bytes. A type is named by its first byte in the protocol. */
 const AS_BUFFERS = { ["$".charCodeAt(0)]: Buffer };
@@ -154,7 +155,7 @@ function nodeRedisDriver(redis) {
       const abortSignal = isReady() ? undefined : AbortSignal.timeout(Math.ceil(limitMs));
       const options = { typeMapping: AS_BUFFERS, abortSignal };
       if (!("masters" in redis)) return redis.sendCommand([command, ...words], options);
-      const key = command === "LARDER.INVALIDATE" ? undefined : words[0];
+      const key = KEYLESS.includes(command) ? undefined : words[0];
       return redis.sendCommand(key, false, [command, ...words], options);
     },
   };

@@ -27,7 +27,7 @@ function answered(redis) {
 
 describe("without a connection", { concurrency: true }, () => {
   for (const [name, open] of Object.entries(PLAIN_CLIENTS)) {
-    test(`${name}: callers share a logged load, and invalidate throws`, async () => {
+    test(`${name}: callers share a logged load, and invalidate and sync throw`, async () => {
       const server = net.createServer((socket) => socket.destroy()).listen(0, "127.0.0.1");
       await once(server.unref(), "listening");
       const [warnings, load] = [[], slowLoad()];
@@ -37,7 +37,7 @@ describe("without a connection", { concurrency: true }, () => {
       await load.started;
       load.resolve([1]);
       assert.deepEqual([await Promise.all(results), load.calls, warnings.length], [Array(10).fill([1]), 1, 1]);
-      await assert.rejects(cache.invalidate({ keys: ["k"] }));
+      await Promise.all([assert.rejects(cache.invalidate({ keys: ["k"] })), assert.rejects(cache.sync())]);
     });
 
     test(`${name}: a refused token throws`, async () => {

@@ -85,6 +85,9 @@ export class Cache {
   /** Removes the keys and the values with one of the tags, and cancels their loads. Call it after the commit. */
   invalidate(invalidation: Invalidation): Promise<void>;
 
+  /** Waits until all groups that follow their queries have applied the earlier commits. Call it after yours. */
+  sync(): Promise<void>;
+
   /**
    * Lets other processes take over the running loads, and waits for the commands that are under way. The running loads
    * still return their values, and later calls throw. The Redis client stays open, so close it afterwards.

@@ -37,8 +37,13 @@ class _BaseCache:
     async def _invalidate(self, session: Session, keys: Iterable[str | bytes], tags: Iterable[str]) -> None:
         keys, tags = as_list(keys, "keys"), as_list(tags, "tags")
         for each in list(self._sessions.values()):
-            each.forget_loads(keys, tags)
+            each.forget_loads(None if tags else keys)
         await session.invalidate(keys, tags)
+
+    async def _sync(self, session: Session) -> None:
+        for each in list(self._sessions.values()):
+            each.forget_loads(None)
+        await session.sync()
 
     async def _close(self, home: _Home) -> None:
         self._is_closed = True
@@ -76,6 +81,10 @@ class Cache(_BaseCache):
     def invalidate(self, *, keys: Iterable[str | bytes] = (), tags: Iterable[str] = ()) -> None:
         """Removes `keys` and the values with one of `tags`, and cancels their loads. Call it after the commit."""
         run_blocking(self._invalidate(self._session(), keys, tags))
+
+    def sync(self) -> None:
+        """Waits until all groups that follow their queries have applied the earlier commits. Call it after yours."""
+        run_blocking(self._sync(self._session()))
 
     def close(self) -> None:
         """Lets other processes take over the running loads, and closes the connections that the cache has opened.
@@ -130,6 +139,9 @@ class AsyncCache(_BaseCache):
 
     async def invalidate(self, *, keys: Iterable[str | bytes] = (), tags: Iterable[str] = ()) -> None:
         await self._invalidate(await self._session(), keys, tags)
+
+    async def sync(self) -> None:
+        await self._sync(await self._session())
 
     async def aclose(self) -> None:
         """Is like `Cache.close`. The connections of other event loops are closed when those end."""

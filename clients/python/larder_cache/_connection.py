@@ -21,6 +21,8 @@ Word = str | bytes | int
 _SOCKET_TIMEOUT = 5.0
 _CONNECTIONS_MAX = 100
 
+_KEYLESS = ("LARDER.INVALIDATE", "LARDER.SYNC")
+
 # The replies that describe the state of the cluster, and no mistake of the caller.
 _RETRYABLE = re.compile(r"(ERR )?(timed-out|indeterminate|overloaded|owner-unreachable|no-authority|draining):")
 
@@ -70,7 +72,7 @@ class Connection:
 
     async def _execute(self, command: Word, *words: Word) -> Any:
         options: dict[str, Any] = {NEVER_DECODE: True}
-        if command == "LARDER.INVALIDATE" and isinstance(self._redis, redis.RedisCluster | redis.asyncio.RedisCluster):
+        if command in _KEYLESS and isinstance(self._redis, redis.RedisCluster | redis.asyncio.RedisCluster):
             if isinstance(self._redis, redis.asyncio.RedisCluster):
                 await self._redis.initialize()
             # Any node will do. With the flag `RANDOM`, redis-py 7.1 to 8.1 still look for a key in the command.

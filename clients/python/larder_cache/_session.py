@@ -19,8 +19,8 @@ Seconds = float | timedelta
 _TIMEOUT_MAX = 60.0
 _INVALIDATED_MAX = 1000
 
-# How long `invalidate` repeats a command.
-_INVALIDATE_TIME = 10.0
+# How long `invalidate` and `sync` repeat a command.
+_REPEAT_TIME = 10.0
 
 # In multiples of the timeout: how long a caller waits for other processes, and for the callers of its own.
 _REMOTE_WAIT = 2
@@ -98,16 +98,17 @@ class Session:
             now = time.monotonic()
         raise TimeoutError(f"another caller was still loading {key!r} after {_LOCAL_WAIT * timeout:g} s")
 
-    def forget_loads(self, keys: list[str | bytes], tags: list[str]) -> None:
-        """A load without a ticket can't learn of an invalidation, so later callers must not share it."""
-        if tags:
-            self._flights.clear()
-        for key in keys:
+    def forget_loads(self, keys: list[str | bytes] | None) -> None:
+        """A load without a ticket can't learn of a change, so later callers must not share it. `None` is all keys."""
+        for key in list(self._flights) if keys is None else keys:
             self._flights.pop(key, None)
 
     async def invalidate(self, keys: list[str | bytes], tags: list[str]) -> None:
         # The commit has happened, so the old values must go even if the caller is cancelled.
         await self._runtime.shield(self._invalidate_in_parts(keys, tags))
+
+    async def sync(self) -> None:
+        await self._send_until_done("LARDER.SYNC")
 
     async def close(self) -> None:
         try:
@@ -204,17 +205,18 @@ class Session:
     async def _invalidate_in_parts(self, keys: list[str | bytes], tags: list[str]) -> None:
         names = [("KEY", key) for key in keys] + [("TAG", tag) for tag in tags]
         for start in range(0, len(names), _INVALIDATED_MAX):
-            await self._invalidate_part([word for name in names[start : start + _INVALIDATED_MAX] for word in name])
+            words = [word for name in names[start : start + _INVALIDATED_MAX] for word in name]
+            await self._send_until_done("LARDER.INVALIDATE", *words)
 
-    async def _invalidate_part(self, words: list[str | bytes]) -> None:
+    async def _send_until_done(self, *words: Word) -> None:
         started_at = time.monotonic()
         while True:
             try:
-                await self._connection.send("LARDER.INVALIDATE", *words)
+                await self._connection.send(*words)
                 return
             except Exception as error:
                 waited = time.monotonic() - started_at
-                if not is_retryable(error) or waited >= _INVALIDATE_TIME:
+                if not is_retryable(error) or waited >= _REPEAT_TIME:
                     raise
             await self._runtime.pause(waited)
 

@@ -165,6 +165,14 @@ def test_burst_queues_for_connections_without_polling(
     asyncio.run(run())
 
 
+def test_cluster_client_syncs_with_its_first_command() -> None:
+    async def run() -> None:
+        async with cluster_client() as client:
+            assert await AsyncCache(client).sync() is None
+
+    asyncio.run(run())
+
+
 @pytest.mark.parametrize("by", ["keys", "tags"])
 def test_cluster_client_invalidates_with_its_first_command(key: str, by: str) -> None:
     async def run() -> None:

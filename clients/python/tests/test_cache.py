@@ -94,12 +94,28 @@ def test_unreachable_cluster_shares_a_logged_load(
     assert caplog.text.count("without caching") == 1
 
 
-def test_invalidate_repeats_and_then_raises(closed_url: str, waiters: Waiters, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("larder_cache._session._INVALIDATE_TIME", 1.0)
+@pytest.mark.parametrize("call", [lambda cache: cache.invalidate(keys=["k"]), Cache.sync], ids=["invalidate", "sync"])
+def test_call_after_a_commit_repeats_and_then_raises(
+    call: Callable[[Cache], None], closed_url: str, waiters: Waiters, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("larder_cache._session._REPEAT_TIME", 1.0)
     cache = Cache(redis.Redis.from_url(closed_url))
     with pytest.raises(redis.ConnectionError):
-        cache.invalidate(keys=["k"])
+        call(cache)
     assert waiters.threads
+
+
+def test_caller_after_a_sync_gets_no_earlier_load(key: str, threads: ThreadPoolExecutor, closed_url: str) -> None:
+    cache_at(0).sync()
+    load, cache = SlowLoad("old"), Cache(redis.Redis.from_url(closed_url))
+    early = threads.submit(cache.get_or_load, key, load)
+    assert load.started.wait(WAIT_MAX)
+    with pytest.MonkeyPatch.context() as patch, pytest.raises(redis.ConnectionError):
+        patch.setattr("larder_cache._session._REPEAT_TIME", 0)
+        cache.sync()
+    assert cache.get_or_load(key, lambda: "new") == "new"
+    load.may_end.set()
+    assert early.result() == "old"
 
 
 def test_miss_returns_what_a_hit_does(key: str) -> None:

@@ -92,7 +92,7 @@ pub(crate) static COMMANDS: &[Command] = &[
     on_session("dbsize", Exactly(0), SessionCommand::DbSize),
     on_session("flushdb", AtLeast(0), SessionCommand::FlushDb),
     on_session("flushall", AtLeast(0), SessionCommand::FlushAll),
-    on_session("larder.sync", Exactly(1), SessionCommand::Sync),
+    on_session("larder.sync", AtLeast(0), SessionCommand::Sync),
     on_session("larder.fetch", Exactly(2), SessionCommand::Fill(FillCommand::Fetch)),
     on_session("larder.fill", AtLeast(3), SessionCommand::Fill(FillCommand::Store)),
     on_session("larder.notfound", Exactly(2), SessionCommand::Fill(FillCommand::NotFound)),

@@ -85,6 +85,7 @@ fn authorize_token(caller: &Caller, route: ClientRoute<'_>, parts: &Parts) -> Re
         }
         ClientRoute::Owner(target) => require(Permission::Read, target.group),
         ClientRoute::GetMany(group) | ClientRoute::Sync(group) => require(Permission::Read, group),
+        ClientRoute::SyncAll => Ok(caller.require(Permission::Read)?),
         ClientRoute::Peer => Ok(caller.require_in(Permission::Read, &groupcache::group_of(parts.uri.path()))?),
         ClientRoute::Put(target) | ClientRoute::Delete(target) | ClientRoute::SetTtl(target) => {
             require(Permission::Write, target.group)

@@ -258,6 +258,10 @@ impl NodeApi {
                 self.group(group)?.0.sync(headers::timeout(&parts.headers)?).await?;
                 Ok(no_content(None))
             }
+            ClientRoute::SyncAll => {
+                node.sync(|group| caller.covers(group.as_bytes()), headers::timeout(&parts.headers)?).await?;
+                Ok(no_content(None))
+            }
             ClientRoute::Groups => {
                 let proxy = self.proxy_source.get().map(|source| source());
                 // The port's figures span the groups, and only a token for all groups covers the empty name.

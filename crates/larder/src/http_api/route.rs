@@ -49,6 +49,11 @@ const SYNC: Endpoint = Endpoint {
     methods: "POST",
     description: "Waits until every earlier commit of the database has been applied on all nodes. 204, 503 while the group is not followed, or 400 without `follow` (`docs/origins/sql.md`).",
 };
+const SYNC_ALL: Endpoint = Endpoint {
+    path: "/v1/sync",
+    methods: "POST",
+    description: "The same for all groups that the token may read. A group that no node serves from its cache counts as synced. 204, or 503 if a feed is behind.",
+};
 const GROUPS: Endpoint = Endpoint {
     path: "/v1/groups",
     methods: READ_METHODS,
@@ -96,13 +101,14 @@ pub const PROBLEM: Endpoint = Endpoint {
 };
 
 /// The endpoints of the client listener.
-pub const CLIENT_ENDPOINTS: [&Endpoint; 14] = [
+pub const CLIENT_ENDPOINTS: [&Endpoint; 15] = [
     &KEY,
     &INCREMENT,
     &TTL,
     &GET_MANY,
     &INVALIDATE,
     &SYNC,
+    &SYNC_ALL,
     &GROUPS,
     &CLUSTER,
     &OWNER,
@@ -140,6 +146,7 @@ pub(super) enum ClientRoute<'a> {
     GetMany(&'a str),
     Invalidate(&'a str),
     Sync(&'a str),
+    SyncAll,
     Groups,
     Cluster,
     Owner(KeyPath<'a>),
@@ -229,6 +236,7 @@ pub(super) fn match_client_route<'a>(method: &Method, uri: &'a Uri) -> Result<Cl
         return require_get_or_head(method, &PROBLEM).map(|()| ClientRoute::Problem(slug));
     }
     match path {
+        "/v1/sync" => require_post(method, &SYNC_ALL).map(|()| ClientRoute::SyncAll),
         "/v1/groups" => require_get_or_head(method, &GROUPS).map(|()| ClientRoute::Groups),
         "/v1/locks" => require_get_or_head(method, &LOCKS).map(|()| ClientRoute::Locks),
         "/v1/cluster" => require_get_or_head(method, &CLUSTER).map(|()| ClientRoute::Cluster),

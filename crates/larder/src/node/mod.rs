@@ -178,6 +178,16 @@ impl Node {
         GroupBuilder::new(self, name.into(), None)
     }
 
+    /// Waits until every earlier commit of the followed databases has been applied on all nodes, so that later gets
+    /// see it, whichever groups it concerns. A group that no node serves from its cache counts as synced.
+    ///
+    /// # Errors
+    ///
+    /// [`ErrorKind::NoAuthority`] if the node can't tell within ten seconds.
+    pub async fn sync(&self) -> Result<(), Error> {
+        self.core.sync(|_| true, larder_core::group::TIMEOUT_DEFAULT).await
+    }
+
     /// Returns this node's current view of the members and the slots they own.
     #[must_use]
     pub fn view(&self) -> Arc<View> {

@@ -6,7 +6,7 @@ use futures_util::future::join_all;
 use indexmap::IndexSet;
 use larder_core::{
     Error, ErrorKind, Group, Key,
-    group::{GET_MANY_MAX, INVALIDATE_MANY_MAX, TIMEOUT_MAX},
+    group::{GET_MANY_MAX, INVALIDATE_MANY_MAX, TIMEOUT_DEFAULT, TIMEOUT_MAX},
     internal::{ScanReach, Section},
     peer::Condition,
 };
@@ -96,8 +96,23 @@ impl Keyspace<'_> {
         Ok(Reply::OK)
     }
 
-    /// Runs `LARDER.SYNC`. Only the groups that the port serves can be named.
-    pub(super) async fn sync(&self, name: &[u8]) -> Result {
+    /// Runs `LARDER.SYNC [GROUP]`.
+    pub(super) async fn sync(&self, args: Args<'_>) -> Result {
+        match args {
+            [] => self.sync_all().await,
+            [name] => self.sync_group(name).await,
+            _ => Err(ReplyError::arity("larder.sync")),
+        }
+    }
+
+    async fn sync_all(&self) -> Result {
+        self.caller.require(Permission::Read)?;
+        self.server.node.sync(|name| self.caller.covers(name.as_bytes()), TIMEOUT_DEFAULT).await?;
+        Ok(Reply::OK)
+    }
+
+    /// Only the groups that the port serves can be named.
+    async fn sync_group(&self, name: &[u8]) -> Result {
         let name = self.server.served_groups().find(|served| served.as_bytes() == name);
         let name = name.ok_or("ERR no such group: name one of redis.groups or redis.prefixes")?;
         let group = self.group(name, Permission::Read)?;

@@ -434,7 +434,7 @@ impl<'s> Session<'s> {
             Is::Scan => self.keyspace()?.scan(args).await?,
             Is::Keys => self.keyspace()?.keys(args[0]).await?,
             Is::DbSize => self.keyspace()?.size().await?,
-            Is::Sync => self.keyspace()?.sync(args[0]).await?,
+            Is::Sync => self.keyspace()?.sync(args).await?,
             Is::Fill(command) => return self.add_fill(command, args, batch).await,
             Is::Invalidate => self.keyspace()?.invalidate(args).await?,
             Is::FlushDb | Is::FlushAll => {

@@ -236,18 +236,17 @@ impl Client {
         if self.kind == Kind::Triggers {
             sleep(TRIGGER_PAUSE).await;
         }
-        for (view, ..) in VIEWS.into_iter().filter(|_| self.kind == Kind::Follow) {
-            let sync = request(Method::POST, &format!("/v1/groups/{view}/sync"), &[], "");
-            assert_eq!(self.nodes[0].send(sync).await.unwrap().status, 204);
+        if self.kind == Kind::Follow {
+            assert_eq!(self.nodes[0].send(request(Method::POST, "/v1/sync", &[], "")).await.unwrap().status, 204);
         }
     }
 
-    /// Counts the queries of the shop's tables, which include both listeners' lookups but not those inside triggers.
+    /// Counts the queries of the shop's tables, which include the listener's lookups but not those inside triggers.
     pub(crate) async fn database_reads(&self) -> i64 {
         self.count_statements("^(WITH|SELECT (?!CASE WHEN num_nulls)).* FROM (ONLY public.)?products").await
     }
 
-    /// Counts the statements with which both listeners read old rows.
+    /// Counts the statements with which the listener reads old rows.
     pub(crate) async fn old_row_reads(&self) -> i64 {
         self.count_statements("^SELECT CASE WHEN num_nulls").await
     }

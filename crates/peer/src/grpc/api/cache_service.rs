@@ -135,7 +135,13 @@ impl Cache for CacheService {
 
     async fn sync(&self, request: Request<api::SyncRequest>) -> Result<Response<api::SyncResponse>, Status> {
         let (call, caller, api::SyncRequest { group }) = split_request(request)?;
-        self.group(&group, &caller, Permission::Read)?.sync(call.time_left()).await.map_err(status::from_error)?;
+        let synced = if group.is_empty() {
+            caller.require(Permission::Read).map_err(status::from_error)?;
+            self.0.sync(|name| caller.covers(name.as_bytes()), call.time_left()).await
+        } else {
+            self.group(&group, &caller, Permission::Read)?.sync(call.time_left()).await
+        };
+        synced.map_err(status::from_error)?;
         Ok(Response::new(api::SyncResponse {}))
     }
 }

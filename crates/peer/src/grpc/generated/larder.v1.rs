@@ -194,10 +194,11 @@ pub struct InvalidateRequest {
 /// Confirms that the entries are no longer cached on any node.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct InvalidateResponse {}
-/// Asks to wait for the earlier commits of a group's database.
+/// Asks to wait for the earlier commits of the followed databases.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct SyncRequest {
-    /// The group's name.
+    /// The group's name. If it is empty, the call covers all groups that the token may read, and a group that no node
+    /// serves from its cache counts as synced.
     #[prost(string, tag = "1")]
     pub group: ::prost::alloc::string::String,
 }
@@ -396,7 +397,7 @@ pub mod cache_client {
             self.inner.unary(req, path, codec).await
         }
         /// Waits until every earlier commit of a followed database has been applied on all nodes, so that later gets see it.
-        /// Fails with UNAVAILABLE while the group is not followed, and with INVALID_ARGUMENT if its origin lacks `follow`.
+        /// Fails with UNAVAILABLE while a named group is not followed, and with INVALID_ARGUMENT if it lacks `follow`.
         pub async fn sync(
             &mut self,
             request: impl tonic::IntoRequest<super::SyncRequest>,
@@ -462,7 +463,7 @@ pub mod cache_server {
             tonic::Status,
         >;
         /// Waits until every earlier commit of a followed database has been applied on all nodes, so that later gets see it.
-        /// Fails with UNAVAILABLE while the group is not followed, and with INVALID_ARGUMENT if its origin lacks `follow`.
+        /// Fails with UNAVAILABLE while a named group is not followed, and with INVALID_ARGUMENT if it lacks `follow`.
         async fn sync(
             &self,
             request: tonic::Request<super::SyncRequest>,

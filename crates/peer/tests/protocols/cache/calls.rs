@@ -11,7 +11,7 @@ use larder_core::{
 };
 use larder_peer::grpc::{
     api::{
-        Condition, DeleteRequest, GetRequest, InvalidateRequest, KeyAnswer, PutRequest, Value,
+        Condition, DeleteRequest, GetRequest, InvalidateRequest, KeyAnswer, PutRequest, SyncRequest, Value,
         cache_client::CacheClient, condition::When, key_answer::Outcome,
     },
     status::CACHE_STATUS,
@@ -233,6 +233,15 @@ async fn rejected_invalidation_applies_none_of_its_parts() {
         assert_eq!(unwrap_error(refused), (Code::InvalidArgument, "bad-request".into()));
         assert!(client.get(get(PLAIN, &key)).await.is_ok());
     }
+}
+
+#[tokio::test]
+async fn sync_needs_a_followed_group_only_if_it_names_one() {
+    let server = TestServer::start().await;
+    let mut client = server.client().await;
+    client.sync(SyncRequest::default()).await.unwrap();
+    let refused = client.sync(SyncRequest { group: PLAIN.into() }).await;
+    assert_eq!(unwrap_error(refused), (Code::InvalidArgument, "bad-request".into()));
 }
 
 #[tokio::test]

@@ -26,6 +26,7 @@ async fn limited_token_reaches_no_other_group_by_any_route() {
         "DELETE /v1/groups/private/keys/k",
         "POST /v1/groups/private/get-many",
         "POST /v1/groups/private/invalidate",
+        "POST /v1/groups/private/sync",
         "GET /v1/cluster/owner/private/k",
         "GET /_groupcache/private%2Fg/k",
         "POST /v1/locks/%00load%00private%00k",
@@ -38,6 +39,9 @@ async fn limited_token_reaches_no_other_group_by_any_route() {
     );
     let ticket = send("read", node.client_address, "GET /v1/groups/g/keys/k", &[("larder-fill", "1000")]).await;
     assert_eq!(ticket.status, 403, "a ticket would make other callers wait");
+    for (token, status) in [("limited", 204), ("all", 403)] {
+        assert_eq!(send(token, node.client_address, "POST /v1/sync", &[]).await.status, status, "{token}");
+    }
 
     let groups = send("limited", node.client_address, "GET /v1/groups", &[]).await.json();
     assert_eq!(groups["groups"].as_array().unwrap().iter().map(|it| &it["name"]).collect::<Vec<_>>(), ["g"]);
