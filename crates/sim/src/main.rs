@@ -38,6 +38,7 @@ cargo xtask sim [OPTIONS]
   --scenario NAME skip the seeds of all other scenarios, such as zone-loss or slow-drain
   --copies        skip the seeds that have no group with two copies
   --locks         skip the seeds that take no locks
+  --following     skip the seeds that have no group that follows its query
   --without RULE  switch one rule of the protocol off
   --rules         find the first seed that fails without each rule, or without the one given
   --seed S        replay one seed
@@ -70,6 +71,7 @@ fn execute(mut arguments: impl Iterator<Item = String>) -> SimResult<bool> {
             "--scenario" => search.scenario = Some(choose(&value()?, &Scenario::ALL, Scenario::name)?),
             "--copies" => search.needs_copies = true,
             "--locks" => search.needs_locks = true,
+            "--following" => search.needs_following = true,
             "--rules" => finds_rules = true,
             "--log" => logs = true,
             "--help" | "-h" => {

@@ -28,6 +28,8 @@ pub(crate) struct SeedSearch {
     pub(crate) needs_copies: bool,
     /// Whether to skip the seeds that take no locks.
     pub(crate) needs_locks: bool,
+    /// Whether to skip the seeds that have no followed group.
+    pub(crate) needs_following: bool,
 }
 
 impl SeedSearch {
@@ -89,6 +91,7 @@ impl SeedSearch {
         self.scenario.is_none_or(|wanted| plan.scenario == wanted)
             && (plan.has_copies() || !self.needs_copies)
             && (plan.has_locks || !self.needs_locks)
+            && (plan.follows || !self.needs_following)
     }
 
     /// Hands out the seeds in order. After a break, the runs that have started still finish.

@@ -47,6 +47,12 @@ const MANY_NODES_ONE_IN: u8 = 12;
 /// One run in this many has locks, whose quiet period makes it several times as long.
 const LOCKS_ONE_IN: u8 = 8;
 
+/// One run in this many also has the group [`FOLLOWED`].
+const FOLLOWS_ONE_IN: u8 = 4;
+
+/// For how long after a commit a node may serve the value that it has replaced (T8).
+pub(crate) const FOLLOW_LEASE: Duration = Duration::from_secs(5);
+
 /// In one run in this many, the nodes have no data directories.
 const NO_DATA_DIRS_ONE_IN: u8 = 8;
 
@@ -115,6 +121,9 @@ const COPIED: GroupPlan = GroupPlan { name: "copied", has_copies: true, ..PLAIN 
 
 const THROUGH: GroupPlan = GroupPlan { name: "through", backing: Backing::Through, ..PLAIN };
 
+/// It follows its query, and takes no writes.
+pub(crate) const FOLLOWED: GroupPlan = GroupPlan { name: "followed", ..THROUGH };
+
 const BEHIND: GroupPlan = GroupPlan { name: "behind", backing: Backing::Behind, ..PLAIN };
 
 const STRONG: GroupPlan = GroupPlan { name: "strong", is_strong: true, ..PLAIN };
@@ -128,6 +137,10 @@ const GROUPS: [GroupPlan; 5] = [
 ];
 
 impl GroupPlan {
+    pub(crate) fn is_followed(self) -> bool {
+        self.name == FOLLOWED.name
+    }
+
     pub(crate) fn slot_of(self, key: &str) -> Slot {
         // The name of an unsharded group is the hash tag of all its keys (P12).
         let name = if self.is_unsharded { &format!("{{{}}}", self.name) } else { self.name };
@@ -163,6 +176,8 @@ pub(crate) struct Plan {
     pub(crate) min_members: usize,
     pub(crate) groups: Vec<GroupPlan>,
     pub(crate) has_locks: bool,
+    /// Whether the nodes have the group [`FOLLOWED`] beside those.
+    pub(crate) follows: bool,
     /// Whether a node that stops cleanly saves its values.
     pub(crate) has_data_dirs: bool,
     pub(crate) origin_fences: bool,
@@ -204,6 +219,7 @@ impl Plan {
             min_members: if mode == Mode::MinMembers { nodes / 2 + 1 } else { 1 },
             groups: groups(rng, mode, discovery),
             has_locks: Rng::with_seed(!seed).fork().u8(..LOCKS_ONE_IN) == 0,
+            follows: Rng::with_seed(!seed).fork().fork().u8(..FOLLOWS_ONE_IN) == 0,
             has_data_dirs: stop_rng.u8(..NO_DATA_DIRS_ONE_IN) > 0,
             origin_fences: rng.bool(),
             has_feed: false,
@@ -288,6 +304,7 @@ impl Plan {
         match rule {
             "K4" => self.replaces_running_owner,
             "M2" | "T3Alone" => self.scenario == Scenario::LoneFault,
+            _ if rule.starts_with("T8") || rule.starts_with("T9") => self.follows,
             _ if rule.starts_with("N4") => self.stops_all_nodes(),
             _ if rule.starts_with('K') => self.has_copies(),
             _ => !rule.starts_with('B') || self.writes_behind(),
@@ -347,7 +364,7 @@ impl Plan {
 impl fmt::Display for Plan {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { scenario, discovery, nodes, zones, min_members, origin_fences, has_feed, .. } = self;
-        let groups: Vec<_> = self.groups.iter().map(|group| group.name).collect();
+        let groups: Vec<_> = self.groups.iter().chain(self.follows.then_some(&FOLLOWED)).map(|it| it.name).collect();
         write!(f, "{}, {discovery:?}, nodes: {nodes}, zones: {zones}, min_members: {min_members}", scenario.name())?;
         write!(f, ", groups: {groups:?}, fencing origin: {origin_fences}, feed: {has_feed}")?;
         write!(f, ", data directories: {}", self.has_data_dirs)?;

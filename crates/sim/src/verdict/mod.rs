@@ -3,6 +3,7 @@
 mod copies;
 mod cost;
 mod exceptions;
+mod following;
 
 use std::time::Duration;
 
@@ -39,6 +40,7 @@ pub(crate) fn check(world: &World, history: &History) -> Result<(), Failure> {
     let exceptions = Exceptions::new(world, history);
     history.iter().try_for_each(|key| check_key(world, key, &exceptions))?;
     cost::check(world, history)?;
+    following::check(world, history)?;
     copies::check_retention(world, history, &exceptions)?;
     copies::check_protection(world)?;
     copies::check_unsharded_report(history, &exceptions)?;
@@ -75,7 +77,8 @@ fn check_key(world: &World, history: &KeyHistory, exceptions: &Exceptions<'_>) -
     if group.is_strong && *usage == Usage::Register {
         keeps("linearizability", linearizability::check(&operations, &allowances))?;
     }
-    if matches!(usage, Usage::Row | Usage::Constant) {
+    // A followed group loads for every get while it has no lease.
+    if matches!(usage, Usage::Row | Usage::Constant) && !group.is_followed() {
         let mut operations = [history.operations.clone(), world.origin.loads(key.as_bytes())].concat();
         operations.sort_by_key(|it| it.began);
         keeps_in(&operations, "loads", loads::check(&operations, &exceptions.reasons_to_load(history)))?;

@@ -6,7 +6,7 @@ use std::{
 };
 
 use fastrand::Rng;
-use larder_core::{Value, store::Tags};
+use larder_core::{Key, Value, store::Tags};
 use parking_lot::Mutex;
 
 use super::{
@@ -133,6 +133,9 @@ impl KeyClient {
             _ if is_large && self.world.plan.has_large_values(self.group) => LARGE_VALUE_LEN,
             _ => 0,
         };
+        if self.group.is_followed() {
+            return padded(id, len);
+        }
         padded(id, len).with_tags(Tags::from_names([&self.key]).unwrap_or_default())
     }
 
@@ -140,6 +143,9 @@ impl KeyClient {
     pub(super) fn change_row(&self) -> WriteId {
         let id = self.next_id();
         self.world.origin.change(self.group.name, self.key.as_bytes(), self.value(id));
+        if let (true, Ok(key)) = (self.group.is_followed(), Key::new(self.key.clone())) {
+            self.world.database.commit(self.group.name, key);
+        }
         id
     }
 

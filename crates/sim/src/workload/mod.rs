@@ -4,6 +4,7 @@
 //! its own pace, and is idle between its episodes.
 
 mod client;
+mod followed;
 mod quiet;
 mod requests;
 
@@ -154,18 +155,19 @@ pub(crate) async fn run(world: &Arc<World>) -> History {
         client.neighbours.get_or_init(|| others.filter(|it| it.has_plain_gets()).map(Arc::downgrade).collect());
     }
     let keys: FuturesOrdered<_> = clients.iter().map(|client| use_key(client, rng.fork())).collect();
-    let (recoveries, rows, idle_rows, residents) = join!(
+    let (recoveries, rows, idle_rows, residents, followed) = join!(
         keys.collect::<Vec<_>>(),
         quiet::use_rows(world),
         quiet::use_idle_rows(world),
-        quiet::use_residents(world)
+        quiet::use_residents(world),
+        followed::use_rows(world)
     );
     let deadline = world.now() + RECOVERY_TIME_MAX;
     while world.unflushed() > 0 && world.now() < deadline {
         sleep(PROBE_INTERVAL).await;
     }
     let busy = clients.iter().zip(recoveries).map(|(client, has_recovered)| client.history(has_recovered));
-    residents.into_iter().chain(idle_rows).chain(rows).chain(busy).collect()
+    residents.into_iter().chain(idle_rows).chain(rows).chain(busy).chain(followed).collect()
 }
 
 /// Returns whether the key [`recovers`] in the end.

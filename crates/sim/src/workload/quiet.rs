@@ -44,7 +44,7 @@ pub(super) async fn use_rows(world: &Arc<World>) -> History {
 }
 
 /// Caches a row before a fault, changes it early in the fault, and reads it late in the fault and afterwards.
-async fn use_row(client: Arc<KeyClient>, mut rng: Rng) -> KeyHistory {
+pub(super) async fn use_row(client: Arc<KeyClient>, mut rng: Rng) -> KeyHistory {
     let plan = &client.world.plan;
     let fault = plan.faults[rng.usize(..plan.faults.len())];
     join!(

@@ -78,6 +78,7 @@ impl Call {
             (_, Request::Read) | (Usage::Constant, _) if rng.u8(..3) == 0 => call.get_many(rng).await,
             (_, Request::Read) | (Usage::Constant, _) => call.get().await,
             (Usage::Counter(kind), _) => call.increment(kind, rng).await,
+            (Usage::Row, _) if call.client.group.is_followed() => call.commit(rng).await,
             (Usage::Row, _) => call.change_row(rng).await,
             (Usage::Register | Usage::Resident, Request::Write) => call.write(rng).await,
             (Usage::Register | Usage::Resident, Request::Invalidate) => {
@@ -166,6 +167,22 @@ impl Call {
         match self.invalidate(index, rng).await {
             Ok(()) => self.end(index, Outcome::Acknowledged(Some(id.into())), String::new()),
             Err(error) => self.fail(index, unseen, &error),
+        }
+    }
+
+    /// Changes a followed row, which counts as acknowledged after either form of `sync`. That may fail at any time.
+    async fn commit(&self, mut rng: Rng) -> Outcome {
+        let id = self.client.change_row();
+        let unseen = Outcome::Unknown(self.now());
+        let index = self.begin(OpKind::Put(id), unseen);
+        let synced = match rng.u8(..5) {
+            0 => return unseen,
+            1 | 2 => self.group.sync(self.timeout).await,
+            _ => self.node.sync(|_| true, 2 * self.timeout).await,
+        };
+        match synced {
+            Ok(()) => self.end(index, Outcome::Acknowledged(Some(id.into())), String::new()),
+            Err(error) => self.end(index, unseen, error.to_string()),
         }
     }
 

@@ -29,7 +29,10 @@ use larder_core::{
     testing::fake_records::FakeRecords,
 };
 pub(crate) use larder_harness::network::TICK;
-use larder_harness::network::{Network, NetworkSettings, number_of};
+use larder_harness::{
+    database::FakeDatabase,
+    network::{Network, NetworkSettings, number_of},
+};
 use parking_lot::Mutex;
 use tokio::{runtime::Handle, sync::RwLock};
 
@@ -40,6 +43,8 @@ use crate::plan::{Fault, LEASE_TTL, NODES_MAX, Plan, PlannedFault, RETRY_TIME};
 pub(crate) struct World {
     pub(crate) plan: Plan,
     pub(crate) origin: FakeOrigin,
+    /// The commits to the rows of the followed group.
+    pub(crate) database: FakeDatabase,
     registry: FakeRegistry,
     pub(crate) network: Arc<Network>,
     gossip_ports: GossipPorts,
@@ -92,6 +97,8 @@ pub(crate) enum Event {
     StaysUnprotected {
         node: usize,
     },
+    /// The clients have waited in vain until the followed group is served from the cache again.
+    StaysUnfollowed,
     /// The node has begun a write of its consent log that will end too late for the claimer.
     SlowConsent {
         node: usize,
@@ -121,6 +128,7 @@ impl World {
             rng: Mutex::new(rng),
             plan,
             origin: FakeOrigin::default(),
+            database: FakeDatabase::default(),
             registry: FakeRegistry::default(),
             network,
             gossip_ports: GossipPorts::default(),
@@ -283,6 +291,7 @@ impl fmt::Display for Event {
             }
             Self::ReportedLoss { node, slots } => write!(f, "n{node} reports {} slots as lost", slots.len()),
             Self::StaysUnprotected { node } => write!(f, "n{node} has slots without a copy long after the last fault"),
+            Self::StaysUnfollowed => write!(f, "the followed group caches nothing long after the last fault"),
             Self::SlowConsent { node } => write!(f, "n{node} is slow to save a consent"),
             Self::View { node, members, .. } => {
                 write!(f, "n{node} lists")?;

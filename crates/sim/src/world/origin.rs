@@ -74,6 +74,16 @@ impl OriginClient {
         self.world.up_to(self.world.plan.origin_latency)
     }
 
+    /// Returns a loader that follows the world's database. A node that has lost the registry has lost its log too.
+    pub(super) fn followed(self, node: usize) -> Arc<dyn Loader> {
+        let client = self.clone();
+        let latency = move || {
+            let is_cut = client.world.faults().any(|it| it == Fault::OriginDown || it == Fault::RegistryCut { node });
+            (!is_cut).then(|| client.latency())
+        };
+        self.world.database.connect(latency).follow(self.group, Arc::new(self))
+    }
+
     async fn apply_within(self, delay_max: Duration, update: Update) -> Result<(), UpdateError> {
         let (Self { world, group }, Update { key, change, version, .. }) = (self, update);
         sleep(world.up_to(delay_max)).await;

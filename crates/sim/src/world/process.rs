@@ -27,8 +27,8 @@ use super::{Event, World, gossip::FakeGossip, journal::FakeJournal, origin::Orig
 use crate::{
     editors::add_editors,
     plan::{
-        Backing, DRAIN_TIMEOUT, Discovery, Fault, GroupPlan, HARD_TIMEOUT, HOT_LEASE, LARGE_VALUE_LEN, LEASE_TTL,
-        PlannedFault, WRITE_DELAY,
+        Backing, DRAIN_TIMEOUT, Discovery, FOLLOWED, Fault, GroupPlan, HARD_TIMEOUT, HOT_LEASE, LARGE_VALUE_LEN,
+        LEASE_TTL, PlannedFault, WRITE_DELAY,
     },
 };
 
@@ -70,6 +70,9 @@ impl Process {
             if world.plan.has_feed && group.backing != Backing::None {
                 tokio::spawn(opened.follow_feed(Arc::new(OriginClient { world: world.clone(), group: group.name })));
             }
+        }
+        if world.plan.follows {
+            self.open_group(&node, FOLLOWED)?;
         }
         node.snapshots().restore_all(node.core());
         ports.open(&node);
@@ -174,6 +177,9 @@ impl Process {
             ..GroupConfig::default()
         };
         let origin = Arc::new(OriginClient { world: self.world.clone(), group: group.name });
+        if group.is_followed() {
+            return node.core().open_group(group.name, config, Some(OriginClient::clone(&origin).followed(self.node)));
+        }
         let writes = match group.backing {
             Backing::None => OriginWrites::None,
             Backing::Through => OriginWrites::Through(origin.clone()),
