@@ -146,6 +146,15 @@ pub(super) const FAMILIES: &[MetricFamily] = &[
         },
     },
     MetricFamily {
+        name: "larder_tag_overflows",
+        kind: MetricType::Counter,
+        labels: &["group"],
+        help: "Invalidations of a tag that have also removed entries with other tags, because too many came at once",
+        read: |sources, samples| {
+            sources.each_group(|name, group| samples.count(&[name], group.cache().mark_overflows()))
+        },
+    },
+    MetricFamily {
         name: "larder_evictions",
         kind: MetricType::Counter,
         labels: &["group", "tier", "reason"],

@@ -40,6 +40,18 @@ pub(super) const FAMILIES: &[MetricFamily] = &[
         },
     },
     MetricFamily {
+        name: "larder_query_group_invalidations",
+        kind: MetricType::Counter,
+        labels: &["group", "table"],
+        help: "Invalidations of the whole group that this node has issued as a listener, by the table that has changed",
+        read: |sources, samples| {
+            sources.each_group(|name, group| {
+                let tables = group.feed().counters().map(|counters| counters.groups_by_table()).unwrap_or_default();
+                tables.iter().try_for_each(|(table, count)| samples.count(&[name, table], *count))
+            })
+        },
+    },
+    MetricFamily {
         name: "larder_query_followed",
         kind: MetricType::Gauge,
         labels: &["group"],

@@ -178,7 +178,9 @@ impl Console {
                 Tier::Hot => "hot",
                 Tier::StandIn => "stand_in",
             };
-            self.describe_entry(&hit, tier)
+            let mut entry = self.describe_entry(&hit, tier);
+            entry["is_served"] = group.feed().following().is_none_or(|following| following.is_followed).into();
+            entry
         });
         let backup =
             group.copies().and_then(|copies| copies.peek_held(key)).map(|hit| self.describe_entry(&hit, "backup"));
@@ -227,6 +229,8 @@ fn describe_group(group: &Group, recent: GroupReport) -> GroupReport {
             lag_ms: following.lag.and_then(|lag| lag.as_millis().try_into().ok()),
             changes: counters.changes.sum(),
             invalidations: [&counters.keys, &counters.parts, &counters.groups].map(|counter| counter.sum()),
+            table: counters.emptyings().map(|(_, table)| Excerpt(table).to_string()),
+            rates: recent.feed.as_ref().map(|feed| feed.rates).unwrap_or_default(),
         }),
         ..recent
     }

@@ -288,7 +288,7 @@ fn group_json(name: &str, parts: &[GroupPart<'_>], redis: &[&RedisReport], is_ma
         "misses": misses(parts, is_masked),
         "curve": merge_curves(parts),
         "write_behind": behind,
-        "feed": parts.iter().filter_map(|(_, group)| group.feed).reduce(FeedReport::merge),
+        "feed": parts.iter().filter_map(|(_, group)| group.feed.clone()).reduce(FeedReport::merge),
     })
 }
 

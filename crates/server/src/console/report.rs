@@ -3,7 +3,7 @@
 //! They travel as JSON. Nodes of different versions meet during an upgrade, so a reply may lack fields or have unknown
 //! ones.
 
-use std::collections::HashSet;
+use std::{array, collections::HashSet};
 
 use bytes::Bytes;
 use larder::internal::StartCondition;
@@ -174,7 +174,7 @@ pub(super) struct BehindReport {
 }
 
 /// The state of a group that follows its query.
-#[derive(Serialize, Deserialize, Default, Clone, Copy, Debug)]
+#[derive(Serialize, Deserialize, Default, Clone, Debug)]
 #[serde(default)]
 pub(super) struct FeedReport {
     pub(super) is_followed: bool,
@@ -183,16 +183,23 @@ pub(super) struct FeedReport {
     pub(super) changes: u64,
     /// The invalidations of keys, of parts and of the whole group.
     pub(super) invalidations: [u64; 3],
+    /// The changes and those three kinds of invalidations per second.
+    pub(super) rates: [f64; 4],
+    /// The last table whose changes have invalidated the whole group.
+    pub(super) table: Option<String>,
 }
 
 impl FeedReport {
-    /// Both listeners count every change, so the cluster's figure is that of the one that has heard of more.
+    /// A change is counted by the node that has decoded it.
     pub(super) fn merge(self, other: Self) -> Self {
         Self {
             is_followed: self.is_followed && other.is_followed,
             listeners: self.listeners.saturating_add(other.listeners),
             lag_ms: self.lag_ms.max(other.lag_ms),
-            ..if other.changes > self.changes { other } else { self }
+            changes: self.changes.saturating_add(other.changes),
+            invalidations: array::from_fn(|index| self.invalidations[index].saturating_add(other.invalidations[index])),
+            rates: array::from_fn(|index| self.rates[index] + other.rates[index]),
+            table: self.table.or(other.table),
         }
     }
 }

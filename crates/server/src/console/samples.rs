@@ -15,7 +15,7 @@ use larder_core::{
 use larder_redis::RedisStats;
 use tokio::time::Instant;
 
-use super::report::{GroupReport, RedisReport};
+use super::report::{FeedReport, GroupReport, RedisReport};
 
 /// The length of one step of the history. Steps are numbered by the wall clock, so that all nodes' steps line up.
 pub(super) const STEP_MS: u64 = 5_000;
@@ -47,6 +47,8 @@ struct CounterReading {
     counts: [u64; 3],
     /// Failed gets, writes, failed writes and evictions, which the history leaves out.
     others: [u64; 4],
+    /// The changes that the node has decoded, and its invalidations of keys, of parts and of the whole group.
+    feed: [u64; 4],
     /// The latency buckets of hits, misses and origin loads.
     latency: [[u64; BUCKETS]; 3],
 }
@@ -64,14 +66,15 @@ impl CounterReading {
         let counts = [clients.gets(), clients.cluster_hits, clients.origin_loads];
         let evictions = group.store_stats().main.evictions.capacity;
         let others = [clients.failed_gets, clients.writes, clients.failed_writes, evictions];
-        Self { at: Instant::now(), counts, others, latency }
+        let feed = group.feed().counters().map(|it| [&it.changes, &it.keys, &it.parts, &it.groups].map(|it| it.sum()));
+        Self { at: Instant::now(), counts, others, feed: feed.unwrap_or_default(), latency }
     }
 
     /// The Redis port is sampled like a group whose gets are the commands, with all latencies in the first row.
     fn of_redis(stats: &RedisStats) -> Self {
         let commands = stats.commands.iter().map(|(_, count)| count).sum();
         let latency = [buckets(std::slice::from_ref(&stats.durations)), [0; BUCKETS], [0; BUCKETS]];
-        Self { at: Instant::now(), counts: [commands, 0, 0], others: [stats.errors, 0, 0, 0], latency }
+        Self { at: Instant::now(), counts: [commands, 0, 0], others: [stats.errors, 0, 0, 0], feed: [0; 4], latency }
     }
 }
 
@@ -135,6 +138,7 @@ impl GroupSamples {
             write_error_rate,
             eviction_rate,
             latency,
+            feed: Some(FeedReport { rates: increase(&start.feed, &now.feed).map(rate), ..FeedReport::default() }),
             ..GroupReport::default()
         }
     }
@@ -211,7 +215,13 @@ mod tests {
     use super::*;
 
     fn reading(gets: u64) -> CounterReading {
-        CounterReading { at: Instant::now(), counts: [gets, gets / 2, 0], others: [0; 4], latency: [[0; BUCKETS]; 3] }
+        CounterReading {
+            at: Instant::now(),
+            counts: [gets, gets / 2, 0],
+            others: [0; 4],
+            feed: [0; 4],
+            latency: [[0; BUCKETS]; 3],
+        }
     }
 
     #[test]

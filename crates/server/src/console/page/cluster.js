@@ -120,13 +120,21 @@ function showOwnership({ members, now_ms: now }, { inspection }) {
 }
 
 function showFeeds({ groups }) {
-  const rows = groups.filter((group) => group.feed).map(({ name, feed: it }) => ({
-    id: name,
-    cells: [h("b", null, name), it.is_followed ? "followed" : h("span.bad", null, "not followed"), count(it.listeners),
-      it.lag_ms == null ? "–" : duration(it.lag_ms), count(it.changes), ...it.invalidations.map((len) => count(len))],
-  }));
-  const columns = ["Group", "State", "Listeners.number.optional", "Lag at most.number", "Changes.number.optional",
-    "Keys.number.optional", "Parts.number.optional", "Whole group.number"];
+  const rows = groups.filter((group) => group.feed).map(({ name, feed: it }) => {
+    const [changes, keys, parts, all] = it.rates;
+    return {
+      id: name,
+      cells: [
+        [h("b", null, name), it.table && h("p.key.soft", null, `${all > 0 ? "emptied" : "last emptied"} by ${it.table}`)],
+        it.is_followed ? "followed" : h("span.bad", null, "not followed"),
+        count(it.listeners),
+        it.lag_ms == null ? "–" : duration(it.lag_ms),
+        ...[changes, keys, parts, all].map((rate) => count(rate)),
+      ],
+    };
+  });
+  const columns = ["Group", "State", "Listeners.number.optional", "Lag at most.number.optional", "Rows/s.number",
+    "Keys/s.number.optional", "Parts/s.number.optional", "Emptied/s.number"];
   byId("feeds-panel").hidden = !rows.length;
   show("feeds", rows.length > 0 && table(columns, rows));
 }

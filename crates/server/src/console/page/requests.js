@@ -41,7 +41,8 @@ export function showRequests({ groups, slow: lists, redis, now_ms: now }, view) 
 }
 
 /** Describes the TTL of an entry that was inspected `elapsed` milliseconds ago. */
-export function timeToLive({ ttl_ms: ttl, is_stale: isStale }, elapsed) {
+export function timeToLive({ ttl_ms: ttl, is_stale: isStale, is_served: isServed }, elapsed) {
+  if (isServed === false) return h("span.bad", { title: "The query of the group is not followed." }, "not being served");
   if (isStale) return "stale";
   if (ttl == null) return "none";
   return ttl > elapsed ? duration(ttl) : h("span.warn", null, "expired since");

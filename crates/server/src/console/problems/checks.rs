@@ -1,11 +1,10 @@
 //! [`NodeChecks`]: decides what is wrong with this node, and since when.
 
-use std::{collections::BTreeMap, mem, time::Duration};
+use std::{collections::BTreeMap, mem, sync::Arc, time::Duration};
 
 use humantime::format_duration;
 use larder_core::{
     ErrorKind, Excerpt, Group, MemberState,
-    internal::QueryHazard,
     stats::{Failures, RequestResult},
 };
 use tokio::time::Instant;
@@ -13,6 +12,7 @@ use tokio::time::Instant;
 use super::{
     Finding, FindingKind, FindingTopic,
     crashes::{CRASH_NOTICE_TIME, CrashWatch},
+    feeds::FeedWatch,
     full_log::FullGroupLog,
 };
 use crate::{
@@ -41,6 +41,9 @@ const PROXY_NOTICE_TIME: Duration = Duration::from_secs(600);
 /// How long evictions are listed after the last one, as in the alert.
 const EVICTION_NOTICE_TIME: Duration = Duration::from_secs(300);
 
+/// Fewer overflows of tags remove too small a part of a group to be noticed.
+const TAG_OVERFLOWS_MIN: u64 = 100;
+
 /// What a write's error says if `when_full` has rejected it. Only the text of a failure is kept.
 const FULL_ERROR: &str = "the group is full";
 
@@ -65,6 +68,7 @@ pub(in crate::console) struct NodeChecks {
     runs: BTreeMap<FindingTopic, FailureRun>,
     certificates: BTreeMap<CertificateSetting, CertificateWatch>,
     crashes: CrashWatch,
+    feeds: BTreeMap<Arc<str>, FeedWatch>,
     full_logs: BTreeMap<FindingTopic, FullGroupLog>,
 }
 
@@ -114,6 +118,7 @@ impl NodeChecks {
             check.query(&group, daemon);
             check.requests(&group);
             check.feed(&group);
+            check.tag_overflows(&group);
             check.unsaved(&group, daemon);
             check.losses(&group);
             check.invalidations(&group);
@@ -398,22 +403,19 @@ impl NodeCheck<'_> {
     }
 
     fn feed(&mut self, group: &Group) {
-        match (group.feed().following().map(|following| following.is_followed), group.feed().failure()) {
-            (Some(false), cause) => self.found(FindingKind::NotFollowed.of_group(group), 1, cause),
-            (Some(true), cause @ Some(_)) => self.found(FindingKind::Listener.of_group(group), 1, cause),
-            (None, cause @ Some(_)) => self.found(FindingKind::ChangeFeed.of_group(group), 1, cause),
-            (_, None) => {}
+        let mut watch = self.last.feeds.remove(group.name()).unwrap_or_default();
+        watch.check(group).into_iter().for_each(|(kind, cause)| self.found(kind.of_group(group), 1, cause));
+        self.next.feeds.insert(group.name().clone(), watch);
+    }
+
+    fn tag_overflows(&mut self, group: &Group) {
+        let topic = FindingKind::TagOverflows.of_group(group);
+        let mut run = self.last.runs.remove(&topic).unwrap_or_default();
+        run.add_new(group.cache().mark_overflows());
+        if let len @ TAG_OVERFLOWS_MIN.. = run.end_after(EVICTION_NOTICE_TIME) {
+            self.found(topic.clone(), len, None);
         }
-        if let Some(cause) = group.feed().blind_spot() {
-            self.found(FindingKind::MissedChanges.of_group(group), 1, Some(cause));
-        }
-        for hazard in group.feed().hazards() {
-            let (kind, cause) = match hazard {
-                QueryHazard::UpdatesRefused(cause) => (FindingKind::UpdatesRefused, cause),
-                QueryHazard::RowsHidden(cause) => (FindingKind::RowsHidden, cause),
-            };
-            self.found(kind.of_group(group), 1, Some(cause));
-        }
+        self.next.runs.insert(topic, run);
     }
 
     fn invalidations(&mut self, group: &Group) {

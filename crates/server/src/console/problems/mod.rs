@@ -5,6 +5,7 @@
 
 mod checks;
 mod crashes;
+mod feeds;
 mod full_log;
 
 use std::collections::BTreeMap;
@@ -47,6 +48,8 @@ pub(super) enum FindingKind {
     ChangeFeed,
     MissedChanges,
     Listener,
+    OftenEmptied,
+    TagOverflows,
     Invalidations,
     Gets,
     Writes,
@@ -77,7 +80,7 @@ impl FindingKind {
     /// Each kind with its label in the metrics and its alert. A doubtful setting is no reason for an alert, nor is
     /// a wait that ends by itself. A purge fails because of a setting, and an invalidation waits for a member that has its
     /// own alert. etcd and Consul have their own alerts.
-    const KNOWN: [(Self, &str, &str); 42] = [
+    const KNOWN: [(Self, &str, &str); 44] = [
         (Self::Clock, "clock", ""),
         (Self::Registry, "registry", ""),
         (Self::EtcdQuota, "etcd_quota", ""),
@@ -101,6 +104,8 @@ impl FindingKind {
         (Self::ChangeFeed, "change_feed", "LarderChangeFeedDown"),
         (Self::MissedChanges, "missed_changes", ""),
         (Self::Listener, "listener", ""),
+        (Self::OftenEmptied, "often_emptied", "LarderHitRatioDropped"),
+        (Self::TagOverflows, "tag_overflows", "LarderHitRatioDropped"),
         (Self::Invalidations, "invalidations", ""),
         (Self::Gets, "gets", "LarderRequestsFailing"),
         (Self::Writes, "writes", "LarderRequestsFailing"),
@@ -259,6 +264,12 @@ impl FindingKind {
                 "Changed rows stay cached until they expire. Repair the trigger, or use `follow` instead."
             }
             Self::Listener => "Do what the cause says. If the only listener crashes, the group is emptied.",
+            Self::OftenEmptied => {
+                "Run `larder explain` to see why Larder can't tell which keys those changes affect, and how to rewrite the query."
+            }
+            Self::TagOverflows => {
+                "Spread such invalidations over more time, or invalidate one wider tag. This notice ends 5 minutes after the last one."
+            }
             Self::ChangeFeed => {
                 "Check the origin and its permissions. While the feed is down, stale values stay cached until they expire."
             }
@@ -329,9 +340,9 @@ impl FindingTopic {
 
     /// Returns whether a private detail may quote a key.
     pub(super) const fn may_quote_key(&self) -> bool {
-        use FindingKind::{AwaitedSlots, Listener, NotFollowed, RowsHidden, UpdatesRefused};
+        use FindingKind::{AwaitedSlots, Listener, NotFollowed, OftenEmptied, RowsHidden, UpdatesRefused};
         self.group.is_some()
-            && !matches!(self.kind, AwaitedSlots | UpdatesRefused | RowsHidden | NotFollowed | Listener)
+            && !matches!(self.kind, AwaitedSlots | UpdatesRefused | RowsHidden | NotFollowed | Listener | OftenEmptied)
     }
 }
 
@@ -397,6 +408,10 @@ impl Finding {
             }
             FindingKind::MissedChanges => format!("The change feed of {name} seems to miss changes"),
             FindingKind::Listener => format!("A node can't listen to the changes of {name}, which is still followed"),
+            FindingKind::OftenEmptied => format!("Changed rows keep emptying the whole group {name}"),
+            FindingKind::TagOverflows => {
+                format!("Tags of {name} were invalidated so fast that entries with other tags were removed too")
+            }
             FindingKind::ChangeFeed => format!("The change feed of {name} is down"),
             FindingKind::Gets => format!("{} of {name} failed", counted("get")),
             FindingKind::Writes if self.is_group_full => {

@@ -3,7 +3,7 @@
 use larder_testkit::loopback::free_address;
 use rustix::process::Signal;
 
-use super::*;
+use super::{writer::SteadyWriter, *};
 
 struct Trial {
     cluster: Cluster,
@@ -39,6 +39,16 @@ impl Trial {
         }
         roles.sort_unstable();
         [0, 1, 2].map(|place| roles[place].1)
+    }
+
+    /// Returns the decoder, the standby and the third node.
+    async fn roles_by_work(&mut self) -> [usize; 3] {
+        let [first, second, third] = self.roles().await;
+        let changes = r#"larder_change_feed_changes_total{group="g"}"#;
+        let before = self.cluster[first].metric(changes).await;
+        self.write();
+        assert_eq!(sync(&self.cluster[third]).await, 204);
+        if self.cluster[first].metric(changes).await > before { [first, second, third] } else { [second, first, third] }
     }
 
     fn write(&mut self) -> String {
@@ -82,6 +92,30 @@ async fn loss_of_one_listener_keeps_the_cache_and_loss_of_both_keeps_it_right() 
     let value = trial.write();
     trial.cluster.start_nodes(&[first, second], &[]).await;
     wait_until_cached(&trial.nodes(&[0, 1, 2]), &value).await;
+}
+
+#[tokio::test]
+#[ignore = "needs postgres, an idle machine"]
+async fn failure_of_the_decoder_under_writes_gives_no_old_value_and_only_a_pause_may_empty_the_group() {
+    for (signal, emptyings_max) in [(Signal::KILL, 0), (Signal::TERM, 0), (Signal::STOP, 1)] {
+        let server = PostgresServer::start_logical();
+        let mut trial = Trial::start(&server, &server.url()).await;
+        let [decoder, standby, third] = trial.roles_by_work().await;
+        let emptied = trial.group_invalidations(&[standby, third]).await;
+        let writer = SteadyWriter::start(server.admin());
+        writer.check_reads(&trial.nodes(&[0, 1, 2])).await;
+        trial.cluster[decoder].signal(signal);
+        if signal != Signal::STOP {
+            trial.cluster[decoder].exit_code().await;
+        }
+        writer.check_reads(&trial.nodes(&[standby, third])).await;
+        if signal == Signal::STOP {
+            trial.cluster[decoder].signal(Signal::CONT);
+            writer.check_reads(&trial.nodes(&[decoder, standby, third])).await;
+        }
+        wait_until_cached(&trial.nodes(&[standby, third]), &writer.stop()).await;
+        assert!(trial.group_invalidations(&[standby, third]).await - emptied <= emptyings_max, "{signal:?}");
+    }
 }
 
 #[tokio::test]

@@ -2,6 +2,7 @@
 
 mod explain;
 mod faults;
+pub(crate) mod writer;
 
 use std::time::Duration;
 
@@ -24,22 +25,22 @@ const PATIENCE: Duration = Duration::from_secs(30);
 /// The keys are 1 to this.
 const KEYS: u32 = 60;
 
-const SELECT: &str = "SELECT v FROM t WHERE id = $1";
+pub(crate) const SELECT: &str = "SELECT v FROM t WHERE id = $1";
 
-fn group(url: &str, settings: &str, select: &str) -> String {
+pub(crate) fn group(url: &str, settings: &str, select: &str) -> String {
     format!(
         "[groups.g]\n{settings}\n[groups.g.origin]\nkind = 'postgres'\nurl = '{url}'\nfollow = true\nselect = '{select}'\n"
     )
 }
 
-fn create_table(admin: &Admin) {
+pub(crate) fn create_table(admin: &Admin) {
     admin.run(&format!(
         "CREATE TABLE t (id int PRIMARY KEY, v int); INSERT INTO t SELECT generate_series(1, {KEYS}), 0"
     ));
 }
 
 /// Runs what `larder explain --sql` prints.
-async fn set_up(admin: &Admin, config: &str) {
+pub(crate) async fn set_up(admin: &Admin, config: &str) {
     let (_dir, path) = write_config(config);
     let output = run_larder(&["explain", "--config", &path, "--sql"]).await;
     assert!(output.status.success(), "{output:?}");
@@ -48,6 +49,10 @@ async fn set_up(admin: &Admin, config: &str) {
 
 async fn sync(node: &Daemon) -> u16 {
     node.send(request(Method::POST, "/v1/groups/g/sync", &[], "")).await.status
+}
+
+async fn sync_all(node: &Daemon) -> u16 {
+    node.send(request(Method::POST, "/v1/sync", &[], "")).await.status
 }
 
 /// Reads every key through one of `nodes`, and returns how many loads that took.
@@ -69,7 +74,7 @@ async fn origin_loads(nodes: &[&Daemon]) -> u64 {
 }
 
 /// Waits until all `nodes` serve from their caches, and every key is cached with the value `expected`.
-async fn wait_until_cached(nodes: &[&Daemon], expected: &str) {
+pub(crate) async fn wait_until_cached(nodes: &[&Daemon], expected: &str) {
     for node in nodes {
         poll_until(PATIENCE, "sync", async || sync(node).await == 204).await;
     }
@@ -90,7 +95,7 @@ async fn group_serves_from_its_cache_only_while_it_is_followed() {
     let nodes = Vec::from_iter(cluster.iter());
 
     assert_says(&named(nodes[0], "not_followed").await, "detail", "larder explain --sql");
-    assert_eq!(sync(nodes[0]).await, 503);
+    assert_eq!([sync(nodes[0]).await, sync_all(nodes[0]).await], [503, 204]);
     for value in ["1", "2"] {
         admin.run(&format!("UPDATE t SET v = {value}"));
         assert_eq!(assert_all_are(&nodes, value).await, u64::from(KEYS));
@@ -104,8 +109,11 @@ async fn group_serves_from_its_cache_only_while_it_is_followed() {
     let replies = [("LARDER.SYNC g", "+OK"), ("LARDER.SYNC plain", "-ERR"), ("LARDER.SYNC other", "-ERR")];
     RedisClient::connect(nodes[1]).await.assert_replies(&replies).await;
     assert_eq!(nodes[2].send(get_key("1")).await.text(), "3");
+    admin.run("UPDATE t SET v = 4 WHERE id = 1");
+    RedisClient::connect(nodes[0]).await.assert_replies(&[("LARDER.SYNC", "+OK"), ("LARDER.SYNC g g", "-ERR")]).await;
+    assert_eq!(nodes[2].send(get_key("1")).await.text(), "4");
     admin.run("UPDATE t SET v = 2");
-    assert_eq!(sync(nodes[2]).await, 204);
+    assert_eq!(sync_all(nodes[2]).await, 204);
     assert_eq!(assert_all_are(&nodes, "2").await, 1);
 
     server.stop();
@@ -113,6 +121,33 @@ async fn group_serves_from_its_cache_only_while_it_is_followed() {
     let during_outage = nodes[0].send(get_key("2")).await;
     assert_eq!(during_outage.text(), "2");
     assert!(during_outage.header("cache-status").contains("stale"), "{during_outage:?}");
+    let inspection = nodes[0].get_admin("/v1/inspect?group=g&key=2").await.json();
+    assert_eq!(inspection["copies"][0]["is_served"], false, "{inspection}");
+}
+
+#[tokio::test]
+#[ignore = "needs postgres"]
+async fn table_that_keeps_emptying_a_group_is_named_whichever_node_has_the_gets() {
+    let server = PostgresServer::start_logical();
+    let admin = server.admin();
+    create_table(&admin);
+    let group = group(&server.url(), "", "SELECT count(*) FROM t WHERE v > $1");
+    set_up(&admin, &group).await;
+    let cluster = Cluster::start(TransportKind::Grpc, 3, &format!("[console]\nmask_keys = true\n{group}")).await;
+    let (node, by_table) = (&cluster[0], r#"larder_query_group_invalidations_total{group="g",table="public.t"}"#);
+    poll_until(PATIENCE, "the leases", async || cluster.metric("larder_query_followed").await == 3).await;
+    poll_until(PATIENCE, "the problem", async || {
+        admin.run("UPDATE t SET v = v + 1 WHERE id = 1");
+        assert_eq!((sync(node).await, node.send(get_key("0")).await.text()), (204, "1"));
+        node.metric(r#"larder_problems{kind="often_emptied"}"#).await == 1
+    })
+    .await;
+    let problem = named(node, "often_emptied").await;
+    assert_says(&problem, "detail", "the table public.t");
+    assert_says(&problem, "action", "larder explain");
+    let feed = node.get_admin("/v1/overview").await.json()["groups"][0]["feed"].take();
+    assert!(feed["table"] == "public.t" && feed["rates"][3].as_f64() > Some(0.0), "{feed}");
+    assert!(cluster.metric(by_table).await >= 3);
 }
 
 #[tokio::test]

@@ -3,6 +3,7 @@
 //! A restart may lose data by design. With a static member list, for example, no other node takes over the stopped
 //! node's entries and locks. Each test therefore also restarts old nodes as old ones, and compares the losses.
 
+mod followed;
 mod import;
 mod required_keys;
 
