@@ -53,13 +53,17 @@ pub trait KeyTags: Send + Sync + RefUnwindSafe + 'static {
 }
 
 /// How many names of one tag number keep their marks even after a pass. That makes room for about 400,000 tags in 8 MiB.
-pub(crate) const NAMES_PER_NUMBER_KEPT: usize = 120;
+const NAMES_PER_NUMBER_KEPT: usize = 120;
 
 /// If the passes can't keep up with more names than this, the oldest mark applies to the whole number.
 pub(crate) const NAMES_PER_NUMBER_MAX: usize = 192;
 
 /// A pass is due once this many marks of one number have risen since the last. That takes about 60,000 tags.
 const NAMES_PER_PASS: usize = 32;
+
+/// The fingerprint of a [forgotten mark](MemoryStore::forgotten_mark). It is also raised like any other, so the rare name
+/// that has it loses nothing.
+const FORGOTTEN: u32 = u32::MAX - 2;
 
 /// A store's invalidation timestamps. Zero means never invalidated.
 #[derive(Default)]
@@ -123,23 +127,32 @@ impl MemoryStore {
         HybridTime::from_bits(self.marks.latest_load_start.load(Ordering::Relaxed))
     }
 
-    /// Returns whether this very name has a mark.
-    pub(crate) fn has_named_mark(&self, tag: Tag) -> bool {
-        let named = self.marks.bucket(tag).zip(tag.fingerprint());
-        named.is_some_and(|(bucket, fingerprint)| bucket.marks.read().position(fingerprint).is_ok())
+    /// Returns a mark that tells a peer up to which time marks of this number have been forgotten.
+    pub(crate) fn forgotten_mark(&self, number: Tag) -> Option<(Mark, HybridTime)> {
+        let forgotten = self.marks.bucket(number)?.marks.read().forgotten;
+        (forgotten != HybridTime::default()).then_some((Mark::Tag(number.with_fingerprint(FORGOTTEN)), forgotten))
     }
 
-    /// Invalidates the entries up to `to` of all names that share the tag's number. Unlike a mark, this is not passed on.
-    pub(crate) fn assume_missed_marks(&self, tag: Tag, to: HybridTime) {
+    /// Takes note of what a peer has forgotten, before all its `marks` of one number are raised. If this node
+    /// `may_have_missed` marks from that time, and lacks the oldest that both would still have, it has been away. Its older
+    /// entries with that number are then invalid. Unlike a mark, that is not passed on.
+    pub(crate) fn hear_of_forgotten(&self, marks: &[(Tag, HybridTime)], may_have_missed: impl Fn(HybridTime) -> bool) {
+        let Some(&(tag, to)) = marks.iter().find(|(tag, _)| tag.fingerprint() == Some(FORGOTTEN)) else { return };
         let StoreMarks { latest_of_tags, raises, passes, .. } = &self.marks;
         let bucket = self.marks.bucket_to_raise(tag);
-        let mut marks = bucket.marks.write();
-        marks.own_floor = marks.own_floor.max(to);
+        let mut own = bucket.marks.write();
+        own.forgotten = own.forgotten.max(to);
         latest_of_tags.fetch_max(to.to_bits(), Ordering::AcqRel);
         bucket.latest.fetch_max(to.to_bits(), Ordering::AcqRel);
-        raises.fetch_add(1, Ordering::Release);
-        passes.overflows.fetch_add(1, Ordering::Relaxed);
-        self.has_new_marks.store(true, Ordering::Release);
+        let is_name = |tag: Tag| tag.fingerprint().is_some() && Section::of_tag(tag).is_none();
+        let oldest = marks.iter().filter(|(tag, to)| is_name(*tag) && own.forgotten < *to).min_by_key(|(_, to)| *to);
+        let was_present = oldest.is_some_and(|(tag, to)| *to <= own.get(*tag));
+        if !was_present && own.floor.max(own.own_floor) < to && may_have_missed(to) {
+            own.own_floor = to;
+            raises.fetch_add(1, Ordering::Release);
+            passes.overflows.fetch_add(1, Ordering::Relaxed);
+            self.has_new_marks.store(true, Ordering::Release);
+        }
     }
 
     /// Returns how often the invalidation of a tag has had to cover other tags too.

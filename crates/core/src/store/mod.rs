@@ -88,7 +88,7 @@ use hash::{KeyHash, KeyHasher};
 pub use item::{ConditionalInsert, Hit, Inserted, Meta, Tier};
 pub(crate) use items::ItemTree;
 use marks::StoreMarks;
-pub(crate) use marks::{ImpliedTags, MarkReach, NAMES_PER_NUMBER_KEPT, NAMES_PER_NUMBER_MAX};
+pub(crate) use marks::{ImpliedTags, MarkReach, NAMES_PER_NUMBER_MAX};
 pub use marks::{KeyTags, Mark};
 use readers::Readers;
 use removal::SweepPosition;

@@ -179,7 +179,10 @@ impl Console {
                 Tier::StandIn => "stand_in",
             };
             let mut entry = self.describe_entry(&hit, tier);
-            entry["is_served"] = group.feed().following().is_none_or(|following| following.is_followed).into();
+            if group.feed().following().is_some_and(|following| !following.is_followed) {
+                entry["is_stale"] = true.into();
+                entry["is_served"] = (!group.config().stale_if_error.is_zero()).into();
+            }
             entry
         });
         let backup =

@@ -206,7 +206,12 @@ impl LocalCache {
     /// Returns whether the group's query is not followed at present, so that its entries may only cover an outage (T8).
     #[inline]
     pub(super) fn is_bypassed(&self) -> bool {
-        self.follow_lease.end() != Moment::NEVER && self.has_lease_ended()
+        self.follows_query() && self.has_lease_ended()
+    }
+
+    #[inline]
+    pub(super) fn follows_query(&self) -> bool {
+        self.follow_lease.end() != Moment::NEVER
     }
 
     /// Keeps the reading of the clock out of the hits of other groups.

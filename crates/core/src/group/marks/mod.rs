@@ -38,7 +38,7 @@ use crate::{
     },
     message::{Call, ControlReply, MARKS_MAX, MarksPage, call},
     ownership::Authority,
-    store::{Mark, NAMES_PER_NUMBER_KEPT, NAMES_PER_NUMBER_MAX, TAG_COUNT, Tag, section::Section},
+    store::{Mark, NAMES_PER_NUMBER_MAX, TAG_COUNT, Tag, section::Section},
     types::{HybridTime, Refusal},
 };
 
@@ -300,11 +300,13 @@ impl GroupMarks {
     fn mark_page(&self, first: u16, since: HybridTime) -> (Vec<(Mark, HybridTime)>, Option<u16>) {
         let mut page = Vec::from_iter(self.raised_mark(Mark::All));
         for number in (first..TAG_COUNT).filter_map(Tag::new) {
-            // Each number may also have the mark of a section.
-            if page.len() + NAMES_PER_NUMBER_MAX + 1 > MARKS_MAX {
+            // Each number may also have the mark of a section, and one for those that are forgotten.
+            if page.len() + NAMES_PER_NUMBER_MAX + 2 > MARKS_MAX {
                 return (page, Some(number.number()));
             }
-            page.extend(self.cache.store().marks_under(number).into_iter().filter(|(_, to)| *to >= since));
+            // In this order, a mark that is forgotten meanwhile is covered by one of the two.
+            let (kept, forgotten) = (self.cache.store().marks_under(number), self.cache.store().forgotten_mark(number));
+            page.extend(forgotten.into_iter().chain(kept).filter(|(_, to)| *to >= since));
         }
         (page, None)
     }
@@ -330,28 +332,18 @@ impl GroupMarks {
         Ok(())
     }
 
-    /// Like [`merge`](Self::merge), for a page of a running peer.
-    ///
-    /// A peer that has a full set of marks for a tag number may have forgotten older ones. If most of that set is news, this
-    /// node has been away for long, and may have missed those too.
+    /// Like [`merge`](Self::merge), for a page of a running peer, which may have forgotten marks that this node has missed.
     fn merge_page(&self, marks: &[(Mark, HybridTime)]) -> Result<(), Error> {
-        let store = self.cache.store();
+        self.cluster.identity().observe(marks.iter().map(|(_, to)| *to).max().unwrap_or_default())?;
         let mut by_number = BTreeMap::<_, Vec<_>>::new();
         for (mark, to) in marks {
             if let Mark::Tag(tag) = mark {
                 by_number.entry(tag.number()).or_default().push((*tag, *to));
             }
         }
-        for names in by_number.values().filter(|names| names.len() >= NAMES_PER_NUMBER_KEPT) {
-            let news = names.iter().filter(|(tag, _)| !store.has_named_mark(*tag)).count();
-            if let Some((tag, oldest)) = names.iter().copied().min_by_key(|(_, to)| *to)
-                && news > names.len() / 2
-                && self.opened_at <= oldest
-            {
-                self.cluster.identity().observe(oldest)?;
-                store.assume_missed_marks(tag, oldest);
-            }
-        }
+        // In a followed group, a mark has another time on each node, and a node that has missed any has a gap (T9).
+        let may_have_missed = |time| self.opened_at <= time && !self.cache.follows_query();
+        by_number.values().for_each(|marks| self.cache.store().hear_of_forgotten(marks, may_have_missed));
         self.merge(marks)
     }
 

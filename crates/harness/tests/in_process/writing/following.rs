@@ -196,6 +196,24 @@ async fn member_that_was_behind_when_the_decoder_failed_drops_only_its_own_entri
 }
 
 #[tokio::test(start_paused = true)]
+async fn without_a_quorum_sync_skips_a_node_that_is_cut_off_only_because_that_stops_caching() {
+    for role in 0..3 {
+        let followers = Followers::start(Cluster::of(3).without_quorum().discovery(Discovery::Static)).await;
+        let roles = followers.roles();
+        let (lone, other) = (roles[role], roles[(role + 1) % 3]);
+        followers.cluster.cut_off(lone);
+        followers.commit("k", "the first change that it misses");
+        sleep(SETTLE_TIME).await;
+        followers.own_value(lone).await;
+        assert_eq!(followers.own_value(lone).await, ("old".into(), false));
+        let began = Instant::now();
+        followers.sync(other).await;
+        assert!(began.elapsed() < SECOND);
+        followers.assert_kept(&[other]).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn commit_while_no_node_listens_empties_the_group() {
     let followers = Followers::start(Cluster::of(3)).await;
     followers.disconnected.lock().extend(0..3);

@@ -46,6 +46,18 @@ async fn assert_gone(cluster: &Cluster, key: &str) {
     }
 }
 
+/// Raises marks that share their number with the tag `name`, as one in 4,096 does, and lets the nodes make a pass.
+async fn raise_neighbours(cluster: &Cluster, nodes: &[usize], name: &str, fingerprints: std::ops::Range<u32>) {
+    let marks = fingerprints.map(|bits| Mark::Tag(Tag::of(name.as_bytes()).with_fingerprint(!bits))).collect();
+    let call =
+        ControlCall::Raise { group: "g".into(), marks, to: cluster.nodes[0].identity().next_version().reading() };
+    for index in nodes {
+        deliver(cluster, 1 - index, *index, call.clone()).await;
+        cluster.groups[*index].parts().sweep(0);
+    }
+    sleep(2 * SECOND).await;
+}
+
 #[tokio::test(start_paused = true)]
 async fn other_tags_remove_no_entry_unless_they_come_faster_than_the_passes() {
     let cluster = Cluster::of(2).start().await;
@@ -53,24 +65,37 @@ async fn other_tags_remove_no_entry_unless_they_come_faster_than_the_passes() {
     put(&cluster, &kept, &["kept"]).await;
     put(&cluster, &invalidated, &["invalidated"]).await;
     cluster.groups[0].invalidate_tags(&["invalidated"], TIMEOUT).await.unwrap();
-    // These share their numbers with the two tags, as one in 4,096 does.
-    let raise = async |fingerprints: std::ops::Range<u32>| {
-        let numbers = ["kept", "invalidated"].map(|name| Tag::of(name.as_bytes()));
-        let marks = fingerprints.flat_map(|bits| numbers.map(|tag| Mark::Tag(tag.with_fingerprint(!bits)))).collect();
-        let to = cluster.nodes[0].identity().next_version().reading();
-        deliver(&cluster, 1, 0, ControlCall::Raise { group: "g".into(), marks, to }).await;
-    };
     for round in 1..=25 {
-        raise(40 * round..40 * (round + 1)).await;
-        cluster.groups[0].parts().sweep(0);
-        sleep(2 * SECOND).await;
+        for name in ["kept", "invalidated"] {
+            raise_neighbours(&cluster, &[0], name, 40 * round..40 * (round + 1)).await;
+        }
     }
     assert_gone(&cluster, &invalidated).await;
     assert_eq!((has_value(&cluster, 0, &kept).await, cluster.groups[0].cache().mark_overflows()), (true, 0));
 
-    raise(2_000..2_200).await;
+    raise_neighbours(&cluster, &[0], "kept", 2_000..2_200).await;
     assert_gone(&cluster, &kept).await;
     assert!(cluster.groups[0].cache().mark_overflows() > 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn exchange_removes_older_entries_only_from_a_node_that_has_missed_forgotten_marks() {
+    for (missed_rounds, is_kept) in [(0, true), (3, false), (5, false)] {
+        let cluster = Cluster::of(2).start().await;
+        let key = cluster.key_owned_by(0);
+        put(&cluster, &key, &["tag"]).await;
+        for round in 1..=10 + missed_rounds {
+            let nodes = if round <= 10 { &[0, 1][..] } else { &[1] };
+            raise_neighbours(&cluster, nodes, "tag", 40 * round..40 * (round + 1)).await;
+        }
+        let mut marks = Vec::new();
+        for node in [0, 1, 0] {
+            let call = ControlCall::Marks { group: "g".into(), marks, page: 0, since: HybridTime::default() };
+            let ControlReply::Marks(page) = deliver(&cluster, 1 - node, node, call).await else { panic!() };
+            marks = page.marks;
+        }
+        assert_eq!(has_value(&cluster, 0, &key).await, is_kept, "{missed_rounds}");
+    }
 }
 
 #[tokio::test(start_paused = true)]

@@ -63,6 +63,8 @@ pub(super) enum FollowError {
     // Timeouts.
     #[error("the query was not analysed within {0:?}")]
     AnalysisTimeout(Duration),
+    #[error("the node that decodes has confirmed nothing to this one for {0:?}: check the network and the clocks")]
+    DecoderTimeout(Duration),
     #[error("the server does not answer any more")]
     PingTimeout,
     #[error("the server has not answered within {0:?}")]

@@ -137,10 +137,16 @@ pub(super) async fn session_id(client: &Client) -> Result<u64, Error> {
 
 /// Checks the settings that can change while the server runs.
 pub(super) async fn check_settings(client: &Client) -> Result<(), FollowError> {
-    let sql = format!("SELECT current_setting('synchronous_standby_names'), {IS_READ_ONLY}");
-    let row = client.query_typed_one(&sql, &[]).await?;
+    // Each `sync` runs this, and the question of a setting's source is slow to plan.
+    let sql =
+        "SELECT current_setting('synchronous_standby_names'), current_setting('default_transaction_read_only')::bool";
+    let row = client.query_typed_one(sql, &[]).await?;
     check_standby_names(row.try_get(0)?)?;
-    if row.try_get(1)? { Err(FollowError::ReadOnly) } else { Ok(()) }
+    if row.try_get(1)? && client.query_typed_one(&format!("SELECT {IS_READ_ONLY}"), &[]).await?.try_get(0)? {
+        Err(FollowError::ReadOnly)
+    } else {
+        Ok(())
+    }
 }
 
 /// Fails if the stream would count as a synchronous standby, and so confirm commits in place of the real one.

@@ -112,14 +112,12 @@ const FACTS_OF_USERS_OBJECTS: &str = "row type|field|pg_(?!ts_)\\w+";
 /// Describes the relations as far as a query depends on them that reads the columns `$5`.
 ///
 /// A change that is undone between two looks must count too, so this still uses `xmin` where it can. That of the row type
-/// changes with the relation's name and owner. A column that has come and gone counts if the query may have a `*`.
+/// changes with the relation's name and owner.
 const DEPENDENCIES: &str = "
     UNION ALL SELECT concat_ws(' ', 'table', pg_class.oid, relfilenode, relreplident, pg_class.relhassubclass, reloptions,
         (SELECT xmin FROM pg_type WHERE oid = reltype),
         (SELECT indexrelid FROM pg_index WHERE indrelid = pg_class.oid AND indisreplident),
         (SELECT indkey FROM pg_index WHERE indrelid = pg_class.oid AND indisprimary),
-        (SELECT count(*) FROM pg_attribute WHERE attrelid = pg_class.oid AND attnum > 0
-            HAVING bool_and(attisdropped OR attname = ANY($5))),
         CASE WHEN pg_class.relrowsecurity OR EXISTS (SELECT FROM pg_policy WHERE polrelid = pg_class.oid) THEN pg_class.xmin END,
         ARRAY(SELECT has_table_privilege(name::name, pg_class.oid, 'SELECT') FROM unnest($4) AS name))
         FROM relation JOIN pg_class ON pg_class.oid = relation.oid

@@ -133,7 +133,7 @@ function showFeeds({ groups }) {
       ],
     };
   });
-  const columns = ["Group", "State", "Listeners.number.optional", "Lag at most.number.optional", "Rows/s.number",
+  const columns = ["Group.wrap", "State.variant", "Listeners.number.optional", "Lag at most.number.optional", "Rows/s.number",
     "Keys/s.number.optional", "Parts/s.number.optional", "Emptied/s.number"];
   byId("feeds-panel").hidden = !rows.length;
   show("feeds", rows.length > 0 && table(columns, rows));

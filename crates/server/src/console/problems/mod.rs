@@ -265,7 +265,7 @@ impl FindingKind {
             }
             Self::Listener => "Do what the cause says. If the only listener crashes, the group is emptied.",
             Self::OftenEmptied => {
-                "Run `larder explain` to see why Larder can't tell which keys those changes affect, and how to rewrite the query."
+                "Run `larder explain` to see what a change to each table invalidates. To narrow that, compare a column of the table with a part of the key or with a joined column, using `=`."
             }
             Self::TagOverflows => {
                 "Spread such invalidations over more time, or invalidate one wider tag. This notice ends 5 minutes after the last one."

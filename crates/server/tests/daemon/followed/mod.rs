@@ -122,13 +122,13 @@ async fn group_serves_from_its_cache_only_while_it_is_followed() {
     assert_eq!(during_outage.text(), "2");
     assert!(during_outage.header("cache-status").contains("stale"), "{during_outage:?}");
     let inspection = nodes[0].get_admin("/v1/inspect?group=g&key=2").await.json();
-    assert_eq!(inspection["copies"][0]["is_served"], false, "{inspection}");
+    assert_eq!(inspection["copies"][0]["is_stale"], true, "{inspection}");
 }
 
 #[tokio::test]
 #[ignore = "needs postgres"]
 async fn table_that_keeps_emptying_a_group_is_named_whichever_node_has_the_gets() {
-    let server = PostgresServer::start_logical();
+    let mut server = PostgresServer::start_logical();
     let admin = server.admin();
     create_table(&admin);
     let group = group(&server.url(), "", "SELECT count(*) FROM t WHERE v > $1");
@@ -148,6 +148,11 @@ async fn table_that_keeps_emptying_a_group_is_named_whichever_node_has_the_gets(
     let feed = node.get_admin("/v1/overview").await.json()["groups"][0]["feed"].take();
     assert!(feed["table"] == "public.t" && feed["rates"][3].as_f64() > Some(0.0), "{feed}");
     assert!(cluster.metric(by_table).await >= 3);
+
+    assert_eq!(node.send(get_key("0")).await.text(), "1");
+    server.stop();
+    let inspect = async || node.get_admin("/v1/inspect?group=g&key=0").await.json();
+    poll_until(PATIENCE, "the end of the lease", async || inspect().await["copies"][0]["is_served"] == false).await;
 }
 
 #[tokio::test]

@@ -79,7 +79,10 @@ impl QueryLease {
         if state.gaps_closed < state.gaps_opened {
             return self.can_catch_up.notify_one();
         }
-        state.was_ever_held = true;
+        // So far, the marks have not been raised past this node's own loads.
+        if !std::mem::replace(&mut state.was_ever_held, true) {
+            self.cache.loads().detach_all(|_| true);
+        }
         self.cache.follow_lease().extend_to(end);
     }
 

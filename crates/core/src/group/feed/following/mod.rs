@@ -26,7 +26,11 @@ mod query;
 mod rounds;
 mod sync;
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, atomic::AtomicBool},
+    time::Duration,
+};
 
 use futures_util::future::{AbortHandle, abortable};
 use parking_lot::{Mutex, RwLock};
@@ -54,6 +58,8 @@ pub(crate) struct NodeFollower {
     /// Empty unless this node decodes.
     log: Mutex<ReportLog>,
     peers: Mutex<PeerTable>,
+    /// Whether most members don't answer. Their `sync` does not wait for this node, which therefore takes no lease.
+    is_outnumbered: AtomicBool,
     /// Notified when the log has something new to send.
     has_reports: Notify,
     /// Notified when a query is current up to a later time, here or on another member.
@@ -80,6 +86,7 @@ impl NodeFollower {
             queries: RwLock::default(),
             log: Mutex::default(),
             peers: Mutex::default(),
+            is_outnumbered: AtomicBool::default(),
             has_reports: Notify::new(),
             progress: Notify::new(),
             ask_now: Notify::new(),

@@ -1,6 +1,6 @@
 //! [`PeerTable`]: what the other members have last said about this node's queries. It does no I/O.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{cmp::Ordering, collections::BTreeMap, sync::Arc};
 
 use tokio::time::Instant;
 
@@ -13,6 +13,8 @@ pub(super) struct PeerTable {
     heard: BTreeMap<Arc<str>, PeerWord>,
     /// When another member has last said that it can't reach a member.
     unreached: BTreeMap<Arc<str>, Instant>,
+    /// When the peers have last asked this node, if that was within a lease.
+    askers: BTreeMap<Arc<str>, Instant>,
 }
 
 /// The outcome of the last question to a peer.
@@ -89,13 +91,24 @@ impl PeerTable {
         self.heard.iter().filter(|(_, word)| is_silent(word)).map(|(name, _)| name.clone()).collect()
     }
 
-    /// Records which members a peer can't reach. The peer itself is evidently running.
-    pub(super) fn note_unreached(&mut self, peer: &str, members: &[Arc<str>]) {
-        self.unreached.retain(|name, at| **name != *peer && at.elapsed() < CALL_TIMEOUT);
+    /// Compares the members that may be running but don't answer with the others, which include this node.
+    pub(super) fn weigh_silent(&self, members: &[Arc<str>], is_down: impl Fn(&str) -> bool) -> Ordering {
+        let is_silent = |name: &str| self.heard.get(name).is_some_and(|word| word.silent_since.is_some());
+        let silent = members.iter().filter(|name| is_silent(name) && !is_down(name)).count();
+        silent.cmp(&(members.len() + 1 - silent))
+    }
+
+    /// Records a peer's question, with the members that it can't reach.
+    pub(super) fn note_unreached(&mut self, peer: &Arc<str>, members: &[Arc<str>]) {
+        self.askers.retain(|_, at| at.elapsed() < FOLLOW_LEASE);
+        self.askers.insert(peer.clone(), Instant::now());
+        self.unreached.retain(|_, at| at.elapsed() < CALL_TIMEOUT);
         self.unreached.extend(members.iter().map(|member| (member.clone(), Instant::now())));
     }
 
-    pub(super) fn is_unreached_by_another(&self, member: &str) -> bool {
+    /// Returns whether another member can't reach this one, which has not asked this node anything either.
+    pub(super) fn is_cut_off(&self, member: &str) -> bool {
         self.unreached.get(member).is_some_and(|at| at.elapsed() < CALL_TIMEOUT)
+            && self.askers.get(member).is_none_or(|at| at.elapsed() >= FOLLOW_LEASE)
     }
 }

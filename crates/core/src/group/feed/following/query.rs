@@ -226,6 +226,12 @@ impl FollowedQuery {
         self.follower.progress.notify_waiters();
     }
 
+    pub(super) fn accept(&self, confirmation: Confirmation) {
+        if !self.follower.is_outnumbered.load(Relaxed) {
+            self.lease.accept(confirmation);
+        }
+    }
+
     fn take_in(&self, event: FeedEvent, subscription: Option<Arc<LiveSubscription>>) {
         match (event, subscription) {
             (FeedEvent::Changes { count, scopes, table }, subscription) => {
@@ -237,11 +243,7 @@ impl FollowedQuery {
                 subscription.state.lock().as_of = Some(as_of);
                 if subscription.progress().is_some() {
                     let (decoder, server) = (self.follower.cluster.name().clone(), subscription.server);
-                    self.lease.accept(Confirmation {
-                        decoder,
-                        server,
-                        as_of: self.cache.now().before(as_of.elapsed()),
-                    });
+                    self.accept(Confirmation { decoder, server, as_of: self.cache.now().before(as_of.elapsed()) });
                     self.follower.progress.notify_waiters();
                 }
             }
@@ -284,6 +286,9 @@ impl FollowedQuery {
     }
 
     pub(in crate::group) fn failure(&self) -> Option<String> {
+        if self.follower.is_outnumbered.load(Relaxed) {
+            return Some("this node can't reach most members: repair the network, or remove them from the list".into());
+        }
         let ListenAttempt { error, is_subscribing, .. } = self.attempt();
         let obstacle = self.origin.query_feed().filter(|_| is_subscribing).and_then(|feed| feed.obstacle());
         obstacle.or_else(|| error.as_deref().map(str::to_owned))

@@ -3,6 +3,7 @@
 //! Most nodes ask only the listeners, so the number of calls grows with the size of the cluster, and not with its square.
 
 use std::{
+    cmp::Ordering,
     collections::{BTreeMap, BTreeSet},
     sync::{Arc, atomic::Ordering::Relaxed},
     time::Duration,
@@ -30,7 +31,7 @@ use crate::{
 const ASK_INTERVAL: Duration = Duration::from_millis(500);
 
 /// How often the standby asks the decoder. It holds a snapshot of the database until it hears that it needs it no more.
-const STANDBY_INTERVAL: Duration = Duration::from_millis(40);
+const STANDBY_INTERVAL: Duration = Duration::from_millis(70);
 
 /// The first pause between the questions of a node that lacks a lease. It doubles up to [`ASK_INTERVAL`].
 const ASK_INTERVAL_MIN: Duration = Duration::from_millis(10);
@@ -138,7 +139,7 @@ impl NodeFollower {
             };
             if query.marks.is_synced() {
                 let as_of = moment.before(age);
-                query.lease.accept(Confirmation { decoder: peer.clone(), server: status.server, as_of });
+                query.accept(Confirmation { decoder: peer.clone(), server: status.server, as_of });
             }
             query.subscription().inspect(|it| it.hear_decoder(status, asked_at, &up_to_date));
         }
@@ -150,12 +151,18 @@ impl NodeFollower {
         self.peers.lock().census(members, query, |member| self.is_down(member))
     }
 
+    pub(super) fn weigh_silent(&self, members: &[Arc<str>]) -> Ordering {
+        self.peers.lock().weigh_silent(members, |member| self.is_down(member))
+    }
+
     /// Returns whether a member's process is known not to run.
     pub(super) fn is_down(&self, member: &str) -> bool {
         self.cluster.peek_view().peer(member).is_some_and(|peer| peer.refuses_connections())
     }
 
     fn choose_roles(&self, queries: &[Arc<FollowedQuery>], members: &[Arc<str>]) -> Curiosity {
+        let is_outnumbered = !self.cluster.needs_quorum() && self.weigh_silent(members).is_gt();
+        self.is_outnumbered.store(is_outnumbered, Relaxed);
         let roles = DatabaseRoles::of(queries);
         let mut databases = BTreeMap::<_, Vec<_>>::new();
         for query in queries {
@@ -188,7 +195,7 @@ impl NodeFollower {
                 let should = is_needed && (*listens || may_start);
                 std::mem::replace(listens, should) != should
             });
-            if subscription.is_none() && census.has_no_listener() {
+            if subscription.is_none() && census.has_no_listener() || self.is_outnumbered.load(Relaxed) {
                 query.lease.revoke();
             }
             let lacks_lease = query.cache.is_bypassed();

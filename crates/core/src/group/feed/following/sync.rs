@@ -188,13 +188,14 @@ impl NodeFollower {
             return true;
         }
         let log = self.log.lock();
-        // A member that only this node can't reach may be decoding for itself, or have its lease from a node that does.
+        let members = self.cluster.view().peer_names();
+        // A member that is cut off may decode for itself, unless it is on the smaller side and so takes no lease.
+        let is_on_larger_side = || self.cluster.needs_quorum() || self.weigh_silent(&members).is_lt();
         let has_lapsed = |member: &str| {
             log.behind_since(member).is_some_and(|since| since.elapsed() >= FOLLOW_LEASE)
-                && (self.is_down(member) || self.peers.lock().is_unreached_by_another(member))
+                && (self.is_down(member) || is_on_larger_side() && self.peers.lock().is_cut_off(member))
         };
-        let mut members = self.cluster.view().peer_names();
-        members.retain(|member| !has_lapsed(member));
+        let members = Vec::from_iter(members.iter().filter(|member| !has_lapsed(member)).cloned());
         members.iter().all(|member| log.has_member(member))
             && !log
                 .missing_at(&members)

@@ -16,6 +16,10 @@ const UNIQUE_INDEXES: &str = "
 const VERSIONS: &str = "
     SELECT xmin::text, concat_ws(' ', oid, relnatts, relchecks, relhastriggers, relacl) FROM pg_class WHERE oid = ANY($1)";
 
+/// Each relation's number of columns, including dropped ones, and the last that has been dropped.
+const COLUMNS: &str = "
+    SELECT attrelid, max(attnum), max(attnum) FILTER (WHERE attisdropped) FROM pg_attribute WHERE attrelid = ANY($1) GROUP BY 1";
+
 /// All that the results of a query depend on, apart from the rows of its tables.
 pub(in crate::postgres::follow) struct Meaning {
     tree: u64,
@@ -23,6 +27,8 @@ pub(in crate::postgres::follow) struct Meaning {
     unique_indexes: BTreeSet<String>,
     /// A new version without a difference may stand for a change that has been undone, such as row security for a moment.
     versions: BTreeMap<String, String>,
+    /// A `*` may have shown a column that has come and gone.
+    columns: BTreeMap<u32, (i16, Option<i16>)>,
 }
 
 impl Meaning {
@@ -36,7 +42,10 @@ impl Meaning {
         let relations = Vec::from_iter(&watch.relations);
         let indexes = client.query_typed(UNIQUE_INDEXES, &[(&relations, Type::OID_ARRAY)]).await?;
         let versions = client.query_typed(VERSIONS, &[(&relations, Type::OID_ARRAY)]).await?;
+        let numbers = client.query_typed(COLUMNS, &[(&relations, Type::OID_ARRAY)]).await?;
+        let numbers = numbers.iter().map(|row| Ok((row.try_get(0)?, (row.try_get(1)?, row.try_get(2)?))));
         Ok(Self {
+            columns: numbers.collect::<Result<_, Error>>()?,
             versions: versions
                 .iter()
                 .map(|row| Ok((row.try_get(1)?, row.try_get(0)?)))
@@ -52,6 +61,10 @@ impl Meaning {
         self.tree == earlier.tree
             && self.dependencies == earlier.dependencies
             && self.unique_indexes.is_superset(&earlier.unique_indexes)
+            && earlier
+                .columns
+                .iter()
+                .all(|(table, (len, _))| self.columns.get(table).is_some_and(|it| it.1 <= Some(*len)))
             && self.versions.iter().all(|(row, version)| earlier.versions.get(row).is_none_or(|it| it == version))
     }
 }

@@ -15,6 +15,7 @@ mod pgoutput;
 mod reader;
 mod row;
 mod slot;
+mod socket;
 mod standby;
 mod subscriber;
 mod subscribers;

@@ -27,9 +27,11 @@ use crate::{
 const BATCH_LEN_MAX: usize = 500;
 const BATCH_SIZE_MAX: usize = 1 << 20;
 
-/// The least time between two reports of a sustained stream. Each costs queries and a call to each member, however much
-/// it covers.
+/// The time between two reports of a sustained stream. Each costs queries and a call to each member, however much it
+/// covers. So the more commits it has had, the longer the next one waits.
 const REPORT_INTERVAL: Duration = Duration::from_millis(8);
+const REPORT_INTERVAL_PER_COMMIT: Duration = Duration::from_millis(2);
+const REPORT_INTERVAL_MAX: Duration = Duration::from_millis(24);
 
 /// After a lull, this many reports need not wait, so that a few commits which follow each other closely are not delayed.
 const REPORT_BURST: u32 = 8;
@@ -124,8 +126,11 @@ impl<'stream, 'feed> StreamReader<'stream, 'feed> {
                 Step::Read => {
                     let now = Instant::now();
                     let saved_up = now.checked_sub(REPORT_INTERVAL * REPORT_BURST).unwrap_or(now);
-                    report_at = report_at.max(saved_up) + REPORT_INTERVAL;
+                    let known = self.unseen.len();
                     self.read_what_has_arrived(now + REPORT_INTERVAL).await?;
+                    let commits = u32::try_from(self.unseen.len() - known).unwrap_or(u32::MAX);
+                    let interval = (REPORT_INTERVAL_PER_COMMIT * commits).clamp(REPORT_INTERVAL, REPORT_INTERVAL_MAX);
+                    report_at = report_at.max(saved_up) + interval;
                     if self.subscribers.active.iter().any(|subscriber| !subscriber.affected.is_empty()) {
                         self.report().await?;
                     }
@@ -145,6 +150,7 @@ impl<'stream, 'feed> StreamReader<'stream, 'feed> {
         let readable = async {
             // Meanwhile the changes gather in the socket, where they cost nothing.
             if Instant::now() < report_at {
+                self.replication.raw_socket.park()?;
                 sleep_until(report_at).await;
             }
             self.replication.readable().await
@@ -220,6 +226,7 @@ impl<'stream, 'feed> StreamReader<'stream, 'feed> {
         while self.is_in_transaction || Instant::now() < deadline && self.has_arrived()? {
             self.read_next().await?;
         }
+        self.replication.raw_socket.park()?;
         self.apply_batch().await;
         Ok(())
     }

@@ -30,6 +30,9 @@ const ADVANCE_PAUSE_FACTOR: u32 = 100;
 const ADVANCE_PAUSE_MIN: Duration = Duration::from_secs(2);
 const ADVANCE_PAUSE_MAX: Duration = Duration::from_secs(30);
 
+/// How long the other node may report no progress. The slot retains WAL meanwhile, so the stream then ends.
+const STANDSTILL_MAX: Duration = Duration::from_secs(60);
+
 /// `wal_sender_timeout` applies only while the server streams. This ends the slot of a node that is paused or cut off.
 const SESSION_SETTINGS: &str = "SET idle_session_timeout = '60s'; SET statement_timeout = 0";
 
@@ -66,13 +69,17 @@ impl<'stream, 'feed> Standby<'stream, 'feed> {
 
     async fn follow_decoder(mut self, slot_position: watch::Sender<u64>) -> Result<Option<StreamStart>, FollowError> {
         let control = self.subscribers.control.clone();
-        let mut check_at = Instant::now();
+        let (mut check_at, mut moved_at) = (Instant::now(), Instant::now());
         while !self.subscribers.have_left() {
             let start = self.skip().await;
             if control.is_decoding() {
                 return Ok(Some(start));
             }
-            slot_position.send_replace(start.position);
+            if slot_position.send_replace(start.position) < start.position {
+                moved_at = Instant::now();
+            } else if moved_at.elapsed() > STANDSTILL_MAX {
+                return Err(FollowError::DecoderTimeout(STANDSTILL_MAX));
+            }
             let renew_at = self.old_rows.renew_at();
             tokio::select! {
                 biased;

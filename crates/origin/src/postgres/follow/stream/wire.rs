@@ -10,10 +10,7 @@ use postgres_protocol::{
     },
     message::frontend,
 };
-use tokio::{
-    io::{AsyncBufRead, AsyncBufReadExt, AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader, Take},
-    net::{TcpStream, UnixStream},
-};
+use tokio::io::{AsyncBufRead, AsyncBufReadExt, AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader, Take};
 use tokio_postgres::{
     Config,
     config::{self, Host, SslMode, SslNegotiation},
@@ -21,13 +18,11 @@ use tokio_postgres::{
     types::PgLsn,
 };
 
-use super::row::TEXT_SETTINGS;
+use super::{row::TEXT_SETTINGS, socket::StreamSocket};
 use crate::postgres::{
     follow::server::{STREAM_NAME, ServerState},
     tls::PostgresTls,
 };
-
-const DEFAULT_PORT: u16 = 5432;
 
 /// How much is read from the socket at once.
 const READ_LEN: usize = 64 << 10;
@@ -41,6 +36,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send + Sync> Socket for S {}
 
 pub(super) struct Replication {
     socket: BufReader<Box<dyn Socket>>,
+    /// The same, below the buffer and TLS.
+    pub(super) raw_socket: StreamSocket,
 }
 
 /// The part of a message that has not been read yet.
@@ -59,8 +56,9 @@ pub(super) enum Streamed<'socket> {
 impl Replication {
     /// Logs in as the connection did that has found `server` at `address`.
     pub(super) async fn connect(address: &Config, tls: PostgresTls, server: &ServerState) -> io::Result<Self> {
-        let (socket, binding) = secure(open_socket(address).await?, address, tls).await?;
-        let mut this = Self { socket: BufReader::with_capacity(READ_LEN, socket) };
+        let raw_socket = StreamSocket::connect(address).await?;
+        let (socket, binding) = secure(Box::new(raw_socket.clone()), address, tls).await?;
+        let mut this = Self { socket: BufReader::with_capacity(READ_LEN, socket), raw_socket };
         let parameters = [
             ("user", server.user.as_str()),
             ("database", server.database.as_str()),
@@ -249,20 +247,6 @@ fn server_error(fields: &[u8]) -> io::Error {
     let texts = Vec::from_iter(b"MH".iter().copied().filter_map(field).map(String::from_utf8_lossy));
     let kind = if field(b'C') == Some(b"42501") { ErrorKind::PermissionDenied } else { ErrorKind::Other };
     io::Error::new(kind, texts.join(": "))
-}
-
-async fn open_socket(address: &Config) -> io::Result<Box<dyn Socket>> {
-    let port = address.get_ports().first().copied().unwrap_or(DEFAULT_PORT);
-    let stream = match (address.get_hostaddrs(), address.get_hosts()) {
-        ([ip, ..], _) => TcpStream::connect((*ip, port)).await?,
-        ([], [Host::Tcp(name), ..]) => TcpStream::connect((name.as_str(), port)).await?,
-        ([], [Host::Unix(folder), ..]) => {
-            return Ok(Box::new(UnixStream::connect(folder.join(format!(".s.PGSQL.{port}"))).await?));
-        }
-        ([], []) => return Err(io::Error::other("the URL names no host")),
-    };
-    stream.set_nodelay(true)?;
-    Ok(Box::new(stream))
 }
 
 /// Starts TLS if the address asks for it. Also returns the data for channel binding, if that is used.

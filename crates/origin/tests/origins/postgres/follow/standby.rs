@@ -55,3 +55,15 @@ async fn standby_notices_a_migration_that_the_decoder_has_not_reported() {
     standby.subscription.stream.decode();
     assert_eq!(standby.sync().await.unwrap(), "all");
 }
+
+#[tokio::test]
+#[ignore = "needs postgres, minutes"]
+async fn standby_gives_its_slot_up_if_it_hears_of_no_progress() {
+    let (server, admin) = start_with(SHOP);
+    let origin = origin(&server.url(), LIST);
+    set_up(&admin, &origin).await;
+    let standby = Feed::standing_by(&origin).await.unwrap();
+    let error = timeout(3 * TIMEOUT, standby.subscription.end).await.unwrap().to_string();
+    assert!(error.contains("has confirmed nothing"), "{error}");
+    poll_until(TIMEOUT, "the slot's end", async || count(&admin, "pg_replication_slots") == 0).await;
+}
