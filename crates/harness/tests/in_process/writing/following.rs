@@ -4,6 +4,7 @@ use larder_core::Key;
 use larder_harness::database::FakeDatabase;
 use parking_lot::Mutex;
 
+use super::corrected_clocks::with_own_clock;
 use crate::*;
 
 const LEASE: Duration = Duration::from_secs(5);
@@ -18,6 +19,8 @@ struct Followers {
     database: FakeDatabase,
     /// The nodes that can't reach the database's log.
     disconnected: Arc<Mutex<Vec<usize>>>,
+    /// The nodes that get no answers from it, and don't notice.
+    stalled: Arc<Mutex<Vec<usize>>>,
     /// One for each node, which owns it.
     keys: Vec<String>,
 }
@@ -26,11 +29,14 @@ impl Followers {
     /// Starts the nodes, which cache their keys with the value `old`.
     async fn start(nodes: ClusterBuilder) -> Self {
         let (database, table) = (FakeDatabase::default(), FakeTable::new());
-        let disconnected = Arc::<Mutex<Vec<usize>>>::default();
+        let [disconnected, stalled]: [Arc<Mutex<Vec<usize>>>; 2] = Default::default();
+        let slow = stalled.clone();
         let (log, rows, broken) = (database.clone(), Arc::new(table.clone()), disconnected.clone());
         let nodes = nodes.table(&table).groups(move |node| {
             let (broken, index) = (broken.clone(), node.name()[1..].parse().unwrap());
-            let client = log.connect(move || (!broken.lock().contains(&index)).then_some(ROUND_TRIP));
+            let slow = slow.clone();
+            let latency = move || if slow.lock().contains(&index) { 10 * SETTLE_TIME } else { ROUND_TRIP };
+            let client = log.connect(move || (!broken.lock().contains(&index)).then(&latency));
             let config = GroupConfig { never_expires: true, ..GroupConfig::default() };
             node.open_group("h", config.clone(), Some(client.follow("h", rows.clone())))?;
             node.open_group("g", config, Some(client.follow("g", rows.clone())))
@@ -42,7 +48,7 @@ impl Followers {
             table.set(key, "old");
             cluster.assert_read(index..index + 1, key, "old").await;
         }
-        Self { cluster, database, disconnected, keys }
+        Self { cluster, database, disconnected, stalled, keys }
     }
 
     /// Returns the decoder, the standby and a third node.
@@ -239,4 +245,38 @@ async fn restart_of_each_node_in_turn_empties_no_group() {
         sleep(SETTLE_TIME).await;
         followers.assert_kept(&[standby, third]).await;
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn decoder_does_not_vouch_for_a_commit_that_it_has_not_reported() {
+    let followers = Followers::start(Cluster::of(3)).await;
+    let [decoder, standby, third] = followers.roles();
+    followers.cluster.crash(standby);
+    followers.sync(decoder).await;
+    followers.stalled.lock().push(decoder);
+    followers.commit(&followers.keys[third], "new");
+    sleep(SETTLE_TIME).await;
+    followers.sync(third).await;
+    assert_eq!(followers.own_value(third).await, ("new".into(), false));
+}
+
+#[tokio::test(start_paused = true)]
+async fn old_value_from_a_fast_clock_is_invalidated_although_it_has_moved_after_the_report() {
+    let [decoder, standby, third] = Followers::start(Cluster::of(3)).await.roles();
+    let (nodes, clock) = with_own_clock(Cluster::of(3), third);
+    let followers = Followers::start(nodes).await;
+    assert_eq!(followers.roles(), [decoder, standby, third]);
+    let cluster = &followers.cluster;
+    let key = key_where(|key| cluster.roles(key)[..2] == [third, standby] && key != followers.keys[third]);
+    cluster.withhold_from(decoder, third, |call| matches!(call, ControlCall::ReportChanges(_)));
+    clock.set_error(5);
+    cluster.table.set(&key, "old");
+    cluster.assert_read(third..third + 1, &key, "old").await;
+    followers.commit(&key, "new");
+    sleep(5 * ROUND_TRIP).await;
+    cluster.settle_with_states(&[(third, MemberState::Draining)]).await;
+    cluster.assert_read(standby..standby + 1, &key, "old").await;
+    cluster.filter(third).disable();
+    followers.sync(standby).await;
+    cluster.assert_read(0..3, &key, "new").await;
 }
