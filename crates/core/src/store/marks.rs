@@ -134,8 +134,8 @@ impl MemoryStore {
     }
 
     /// Takes note of what a peer has forgotten, before all its `marks` of one number are raised. If this node
-    /// `may_have_missed` marks from that time, and lacks the oldest that both would still have, it has been away. Its older
-    /// entries with that number are then invalid. Unlike a mark, that is not passed on.
+    /// `may_have_missed` marks from that time, and lacks one of the older half of those that both would still have, it has
+    /// been away. Its older entries with that number are then invalid. Unlike a mark, that is not passed on.
     pub(crate) fn hear_of_forgotten(&self, marks: &[(Tag, HybridTime)], may_have_missed: impl Fn(HybridTime) -> bool) {
         let Some(&(tag, to)) = marks.iter().find(|(tag, _)| tag.fingerprint() == Some(FORGOTTEN)) else { return };
         let StoreMarks { latest_of_tags, raises, passes, .. } = &self.marks;
@@ -145,8 +145,11 @@ impl MemoryStore {
         latest_of_tags.fetch_max(to.to_bits(), Ordering::AcqRel);
         bucket.latest.fetch_max(to.to_bits(), Ordering::AcqRel);
         let is_name = |tag: Tag| tag.fingerprint().is_some() && Section::of_tag(tag).is_none();
-        let oldest = marks.iter().filter(|(tag, to)| is_name(*tag) && own.forgotten < *to).min_by_key(|(_, to)| *to);
-        let was_present = oldest.is_some_and(|(tag, to)| *to <= own.get(*tag));
+        let mut later = Vec::from_iter(marks.iter().filter(|(tag, to)| is_name(*tag) && own.forgotten < *to));
+        later.sort_unstable_by_key(|(_, to)| *to);
+        // A single mark would prove nothing, because it may be this node's own.
+        let older_half = &later[..later.len().div_ceil(2)];
+        let was_present = !older_half.is_empty() && older_half.iter().all(|(tag, to)| *to <= own.get(*tag));
         if !was_present && own.floor.max(own.own_floor) < to && may_have_missed(to) {
             own.own_floor = to;
             raises.fetch_add(1, Ordering::Release);

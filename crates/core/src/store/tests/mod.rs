@@ -174,7 +174,7 @@ fn sweep_examines_nothing_until_an_entry_can_be_removed() {
     store.raise_mark(Mark::All, meta().load_start).unwrap();
     assert_eq!([1_000; 2].map(sweep), [Some(100), None]);
     let _ = store.insert(b"loaded before the mark", value(10), meta());
-    assert_eq!([1_000; 2].map(sweep), [Some(1), None]);
+    assert_eq!((store.stats().items(), sweep(1_000)), (0, None));
 }
 
 #[test]
@@ -218,11 +218,12 @@ fn no_operation_exceeds_touched_bound() {
             let touched = store.stats().touched_max;
             assert!((1..=TOUCHED_BOUND as u64).contains(&touched), "{policy:?}, {step}: {touched}");
         };
+        let later_by = |ticks| HybridTime::from_bits(meta().load_start.to_bits() + ticks);
         let fill = |from: u64| {
             for number in from..from + ITEMS {
-                let slot = slot((number % 10) as u16);
+                let (slot, load_start) = (slot((number % 10) as u16), later_by(from));
                 let until = if number % 10 == 1 { 10 } else { u64::MAX };
-                let _ = store.insert(&key(number), value(10), Meta { slot, ..meta_until(until) });
+                let _ = store.insert(&key(number), value(10), Meta { slot, load_start, ..meta_until(until) });
             }
         };
         store.set_capacity(16 << 20);
@@ -246,7 +247,7 @@ fn no_operation_exceeds_touched_bound() {
         assert_eq!(store.sweep(at(0), usize::MAX) as u64, ITEMS * 8 / 10);
         check("invalidation");
         fill(ITEMS);
-        assert_eq!(store.insert(b"large", value(LARGE), meta()), Inserted::Stored);
+        assert_eq!(store.insert(b"large", value(LARGE), Meta { load_start: later_by(1), ..meta() }), Inserted::Stored);
         assert!(store.stats().items() < ITEMS);
         check("a large value");
         assert!(store.remove(b"large").is_some());
