@@ -17,7 +17,7 @@ use super::{
 };
 use crate::grpc::proto;
 
-type GroupList = Counted<GROUPS_MAX, proto::Names>;
+type FollowedGroups = Counted<GROUPS_MAX, proto::Names>;
 type MemberNames = Counted<MEMBERS_MAX, proto::Names>;
 
 /// The roles have the same numbers in the core and on the wire.
@@ -34,7 +34,7 @@ type Name = Arc<str>;
 
 message! { names: Vec<Name> <=> Names { names: Vec<Text> } }
 
-message! { FollowQuestion <=> AskFollowing { groups: GroupList, syncs: bool, unreached: MemberNames } }
+message! { FollowQuestion <=> AskFollowing { groups: FollowedGroups, syncs: bool, unreached: MemberNames } }
 
 message! { FollowAnswer <=> Following { queries: Counted<GROUPS_MAX, proto::QueryStatuses>, up_to_date: MemberNames } }
 
@@ -68,7 +68,7 @@ impl Format for ListenerRole {
     }
 }
 
-message! { ChangeReport <=> ReportChanges { batches: Counted<MARKS_MAX, proto::MarkBatches>, gaps: GroupList } }
+message! { ChangeReport <=> ReportChanges { batches: Counted<MARKS_MAX, proto::MarkBatches>, gaps: FollowedGroups } }
 
 message! { batches: Vec<MarkBatch> <=> MarkBatches { batches: Vec<proto::MarkBatch> } }
 
