@@ -33,6 +33,7 @@ use self::{
 };
 pub(super) use self::{
     batched_gets::KeyReservation,
+    following::FOLLOW_LEASE,
     retention::must_revalidate,
     tickets::{Issue, OpenTicket},
 };
@@ -238,6 +239,15 @@ impl LocalCache {
 
     #[inline]
     pub(super) fn loads(&self) -> &Flights<FlightResult> {
+        &self.loads
+    }
+
+    /// Returns the loads, of which a get that arrives now may share any that is open.
+    #[inline]
+    pub(super) fn loads_to_join(&self) -> &Flights<FlightResult> {
+        if self.is_bypassed() {
+            self.follow_lease.seal_if_due(self.now(), || self.loads.seal_all());
+        }
         &self.loads
     }
 

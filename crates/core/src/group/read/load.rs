@@ -49,7 +49,7 @@ impl ReadPath {
         attempt: Attempt,
     ) -> Result<JoinedFlight, Error> {
         let is_solo = attempt == Attempt::TurnedAway || self.cache.expects_private(key);
-        let (leader, joined) = split_join_outcome(self.cache.loads().enter(key, deadline, is_solo))?;
+        let (leader, joined) = split_join_outcome(self.cache.loads_to_join().enter(key, deadline, is_solo))?;
         if let Some(leader) = leader {
             if role == LoadRole::Owner {
                 self.curve.count_owner_miss(key);

@@ -158,7 +158,7 @@ impl ReadPath {
                     return Ok(Some(GetProgress::Done(Ok(answer))));
                 }
                 let is_solo = self.cache.expects_private(&key);
-                let (leader, joined) = split_join_outcome(self.cache.loads().enter(&key, deadline, is_solo))?;
+                let (leader, joined) = split_join_outcome(self.cache.loads_to_join().enter(&key, deadline, is_solo))?;
                 loads.extend(leader.map(|leader| self.defer_load(leader, &key, slot)));
                 joined
             }

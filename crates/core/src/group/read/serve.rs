@@ -180,7 +180,7 @@ impl GetServer {
                     return ServeResult::Now(Ok(answer));
                 }
                 let is_solo = self.cache.expects_private(key);
-                match split_join_outcome(self.cache.loads().enter(key, *deadline, is_solo)) {
+                match split_join_outcome(self.cache.loads_to_join().enter(key, *deadline, is_solo)) {
                     Err(error) => return ServeResult::Now(Err(error)),
                     Ok((leader, joined)) => {
                         batch.extend(leader.map(|leader| self.reads.defer_load(leader, key, slot)));

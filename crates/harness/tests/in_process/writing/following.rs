@@ -126,20 +126,25 @@ async fn sync_without_a_group_succeeds_once_no_node_serves_from_its_cache() {
 
 #[tokio::test(start_paused = true)]
 async fn get_after_a_sync_shares_no_earlier_load_of_a_group_that_is_not_followed() {
-    let (origin, client) = (FakeOrigin::new(1), FakeDatabase::default().connect(|| None));
-    let cluster = Cluster::of(3).loader(client.follow("g", Arc::new(origin.clone()))).start().await;
-    origin.close_gate();
-    let (key, mut gets) = (cluster.key_owned_by(1), Vec::new());
-    for syncs in [false, false, true] {
-        if syncs {
-            cluster.library_node(0).sync().await.unwrap();
+    for hears_of_sync in [true, false] {
+        let (origin, client) = (FakeOrigin::new(1), FakeDatabase::default().connect(|| None));
+        let cluster = Cluster::of(3).loader(client.follow("g", Arc::new(origin.clone()))).start().await;
+        origin.close_gate();
+        if !hears_of_sync {
+            cluster.withhold_from(0, 1, |call| matches!(call, ControlCall::Following(_)));
         }
-        gets.push(cluster.spawn_get(1, &key));
-        sleep(ROUND_TRIP).await;
+        let (key, mut gets) = (cluster.key_owned_by(1), Vec::new());
+        for syncs in [false, false, true] {
+            if syncs {
+                cluster.library_node(0).sync().await.unwrap();
+            }
+            gets.push(cluster.spawn_get(1, &key));
+            sleep(ROUND_TRIP).await;
+        }
+        origin.let_through(3);
+        assert!(join_all(gets).await.pop().unwrap().unwrap().is_ok());
+        assert_eq!(origin.loads(&key), 2);
     }
-    origin.let_through(3);
-    assert!(join_all(gets).await.into_iter().all(|get| get.unwrap().is_ok()));
-    assert_eq!(origin.loads(&key), 2);
 }
 
 #[tokio::test(start_paused = true)]
@@ -203,8 +208,8 @@ async fn member_that_was_behind_when_the_decoder_failed_drops_only_its_own_entri
 
 #[tokio::test(start_paused = true)]
 async fn without_a_quorum_sync_skips_a_node_that_is_cut_off_only_because_that_stops_caching() {
-    for role in 0..3 {
-        let followers = Followers::start(Cluster::of(3).without_quorum().discovery(Discovery::Static)).await;
+    for (nodes, role) in [3, 5].into_iter().flat_map(|nodes| (0..3).map(move |role| (nodes, role))) {
+        let followers = Followers::start(Cluster::of(nodes).without_quorum().discovery(Discovery::Static)).await;
         let roles = followers.roles();
         let (lone, other) = (roles[role], roles[(role + 1) % 3]);
         followers.cluster.cut_off(lone);
@@ -217,6 +222,22 @@ async fn without_a_quorum_sync_skips_a_node_that_is_cut_off_only_because_that_st
         assert!(began.elapsed() < SECOND);
         followers.assert_kept(&[other]).await;
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn sync_waits_for_a_node_that_has_lost_only_the_listeners_and_decodes_for_itself() {
+    let followers = Followers::start(Cluster::of(4).without_quorum().discovery(Discovery::Static)).await;
+    let [decoder, standby, third] = followers.roles();
+    followers.cluster.cut(third, decoder);
+    followers.cluster.cut(third, standby);
+    followers.commit("k", "the first change that it misses");
+    sleep(2 * SETTLE_TIME).await;
+    followers.own_value(third).await;
+    followers.assert_kept(&[third]).await;
+    followers.stalled.lock().push(third);
+    followers.commit(&followers.keys[third], "new");
+    followers.sync(decoder).await;
+    assert_eq!(followers.own_value(third).await.0, "new");
 }
 
 #[tokio::test(start_paused = true)]

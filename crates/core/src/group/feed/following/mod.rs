@@ -39,11 +39,7 @@ use tokio::sync::Notify;
 pub(super) use self::query::FollowedQuery;
 pub use self::query::FollowingReport;
 use self::{log::ReportLog, peers::PeerTable};
-use crate::cluster::Cluster;
-
-/// How long after the time that a decoder confirms a node may serve from its cache. A value can be stale for this long if
-/// the listeners fail.
-const FOLLOW_LEASE: Duration = Duration::from_secs(5);
+use crate::{cluster::Cluster, group::cache::FOLLOW_LEASE};
 
 /// How long a peer has to answer. A silent one counts as not listening.
 const CALL_TIMEOUT: Duration = Duration::from_secs(1);

@@ -1,6 +1,6 @@
 //! [`PeerTable`]: what the other members have last said about this node's queries. It does no I/O.
 
-use std::{cmp::Ordering, collections::BTreeMap, sync::Arc};
+use std::{collections::BTreeMap, sync::Arc};
 
 use tokio::time::Instant;
 
@@ -11,10 +11,8 @@ use crate::message::{ListenerRole, QueryStatus};
 pub(super) struct PeerTable {
     /// Has only the peers that are being asked regularly.
     heard: BTreeMap<Arc<str>, PeerWord>,
-    /// When another member has last said that it can't reach a member.
-    unreached: BTreeMap<Arc<str>, Instant>,
-    /// When the peers have last asked this node, if that was within a lease.
-    askers: BTreeMap<Arc<str>, Instant>,
+    /// When each peer has last asked this node, if that was within a lease, with the members that it could not reach.
+    askers: BTreeMap<Arc<str>, (Instant, Vec<Arc<str>>)>,
 }
 
 /// The outcome of the last question to a peer.
@@ -24,6 +22,8 @@ pub(super) struct PeerWord {
     pub(super) groups: Arc<[Arc<str>]>,
     /// One for each group, or none if the peer has not answered.
     pub(super) statuses: Vec<QueryStatus>,
+    /// The members that have its reports, if it decodes.
+    pub(super) up_to_date: Arc<[Arc<str>]>,
     /// Since when it has not answered.
     pub(super) silent_since: Option<Instant>,
 }
@@ -68,6 +68,11 @@ impl PeerTable {
         self.heard.get(peer).is_some_and(|word| has_role(word) || word.confirms())
     }
 
+    /// Returns whether a decoder is waiting for this peer, and may need to know who else has lost it.
+    pub(super) fn is_behind(&self, peer: &Arc<str>) -> bool {
+        self.heard.values().any(|word| word.confirms() && !word.up_to_date.contains(peer))
+    }
+
     pub(super) fn census(&self, members: &[Arc<str>], query: &FollowedQuery, is_down: impl Fn(&str) -> bool) -> Census {
         let mut census = Census { peers: Vec::new(), taken_at: Some(Instant::now()), lacks_members: false };
         for member in members {
@@ -91,24 +96,30 @@ impl PeerTable {
         self.heard.iter().filter(|(_, word)| is_silent(word)).map(|(name, _)| name.clone()).collect()
     }
 
-    /// Compares the members that may be running but don't answer with the others, which include this node.
-    pub(super) fn weigh_silent(&self, members: &[Arc<str>], is_down: impl Fn(&str) -> bool) -> Ordering {
+    /// Returns whether more than half of all members may be running but don't answer. `peers` are all but this node.
+    pub(super) fn is_outnumbered(&self, peers: &[Arc<str>], is_down: impl Fn(&str) -> bool) -> bool {
         let is_silent = |name: &str| self.heard.get(name).is_some_and(|word| word.silent_since.is_some());
-        let silent = members.iter().filter(|name| is_silent(name) && !is_down(name)).count();
-        silent.cmp(&(members.len() + 1 - silent))
+        is_majority(peers.iter().filter(|name| is_silent(name) && !is_down(name)).count(), peers)
     }
 
     /// Records a peer's question, with the members that it can't reach.
     pub(super) fn note_unreached(&mut self, peer: &Arc<str>, members: &[Arc<str>]) {
-        self.askers.retain(|_, at| at.elapsed() < FOLLOW_LEASE);
-        self.askers.insert(peer.clone(), Instant::now());
-        self.unreached.retain(|_, at| at.elapsed() < CALL_TIMEOUT);
-        self.unreached.extend(members.iter().map(|member| (member.clone(), Instant::now())));
+        self.askers.retain(|_, (at, _)| at.elapsed() < FOLLOW_LEASE);
+        self.askers.insert(peer.clone(), (Instant::now(), members.to_vec()));
     }
 
-    /// Returns whether another member can't reach this one, which has not asked this node anything either.
-    pub(super) fn is_cut_off(&self, member: &str) -> bool {
-        self.unreached.get(member).is_some_and(|at| at.elapsed() < CALL_TIMEOUT)
-            && self.askers.get(member).is_none_or(|at| at.elapsed() >= FOLLOW_LEASE)
+    /// Returns whether more than half of all members have lost this one, which is therefore outnumbered.
+    pub(super) fn is_cut_off(&self, member: &Arc<str>, peers: &[Arc<str>]) -> bool {
+        let has_lost_it = |peer: &&Arc<str>| {
+            self.askers
+                .get(*peer)
+                .is_some_and(|(at, unreached)| at.elapsed() < CALL_TIMEOUT && unreached.contains(member))
+        };
+        self.askers.get(member).is_none_or(|(at, _)| at.elapsed() >= FOLLOW_LEASE)
+            && is_majority(1 + peers.iter().filter(has_lost_it).count(), peers)
     }
+}
+
+fn is_majority(count: usize, peers: &[Arc<str>]) -> bool {
+    2 * count > peers.len() + 1
 }

@@ -3,7 +3,6 @@
 //! Most nodes ask only the listeners, so the number of calls grows with the size of the cluster, and not with its square.
 
 use std::{
-    cmp::Ordering,
     collections::{BTreeMap, BTreeSet},
     sync::{Arc, atomic::Ordering::Relaxed},
     time::Duration,
@@ -112,7 +111,8 @@ impl NodeFollower {
     /// Returns the peers to ask, each with the time of its next question, and forgets what the others have said.
     fn schedule(&self, members: &[Arc<str>], curiosity: &Curiosity, prompted_at: Instant) -> Vec<(Arc<str>, Instant)> {
         let mut peers = self.peers.lock();
-        let chosen = BTreeSet::from_iter(members.iter().filter(|peer| curiosity.asks_all || peers.listens(peer)));
+        let is_chosen = |peer: &&Arc<str>| curiosity.asks_all || peers.listens(peer) || peers.is_behind(peer);
+        let chosen = BTreeSet::from_iter(members.iter().filter(is_chosen));
         peers.retain(|peer| chosen.contains(peer));
         let due_at = |peer: &str| {
             let Some(asked_at) = peers.asked_at(peer) else { return Instant::now() };
@@ -143,16 +143,12 @@ impl NodeFollower {
             }
             query.subscription().inspect(|it| it.hear_decoder(status, asked_at, &up_to_date));
         }
-        self.peers.lock().record(peer.clone(), PeerWord { asked_at, groups, statuses, silent_since });
+        self.peers.lock().record(peer.clone(), PeerWord { asked_at, groups, statuses, up_to_date, silent_since });
         peer
     }
 
     fn census(&self, members: &[Arc<str>], query: &FollowedQuery) -> Census {
         self.peers.lock().census(members, query, |member| self.is_down(member))
-    }
-
-    pub(super) fn weigh_silent(&self, members: &[Arc<str>]) -> Ordering {
-        self.peers.lock().weigh_silent(members, |member| self.is_down(member))
     }
 
     /// Returns whether a member's process is known not to run.
@@ -161,7 +157,8 @@ impl NodeFollower {
     }
 
     fn choose_roles(&self, queries: &[Arc<FollowedQuery>], members: &[Arc<str>]) -> Curiosity {
-        let is_outnumbered = !self.cluster.needs_quorum() && self.weigh_silent(members).is_gt();
+        let is_outnumbered =
+            !self.cluster.needs_quorum() && self.peers.lock().is_outnumbered(members, |member| self.is_down(member));
         self.is_outnumbered.store(is_outnumbered, Relaxed);
         let roles = DatabaseRoles::of(queries);
         let mut databases = BTreeMap::<_, Vec<_>>::new();

@@ -189,11 +189,10 @@ impl NodeFollower {
         }
         let log = self.log.lock();
         let members = self.cluster.view().peer_names();
-        // A member that is cut off may decode for itself, unless it is on the smaller side and so takes no lease.
-        let is_on_larger_side = || self.cluster.needs_quorum() || self.weigh_silent(&members).is_lt();
-        let has_lapsed = |member: &str| {
+        // A member that is cut off may decode for itself, unless it has lost most members and so takes no lease.
+        let has_lapsed = |member: &Arc<str>| {
             log.behind_since(member).is_some_and(|since| since.elapsed() >= FOLLOW_LEASE)
-                && (self.is_down(member) || is_on_larger_side() && self.peers.lock().is_cut_off(member))
+                && (self.is_down(member) || self.peers.lock().is_cut_off(member, &members))
         };
         let members = Vec::from_iter(members.iter().filter(|member| !has_lapsed(member)).cloned());
         members.iter().all(|member| log.has_member(member))
