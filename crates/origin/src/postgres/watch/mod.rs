@@ -47,8 +47,9 @@ const RELATIONS: &str = "
         role(id) AS (SELECT oid FROM pg_roles WHERE rolname = ANY($4)
             UNION SELECT roleid FROM pg_auth_members JOIN role ON member = id),
         temporary(id) AS (SELECT oid FROM pg_namespace WHERE nspname ~ '^pg_(toast_)?temp_'),
-        row_type AS (SELECT oid, xmin FROM pg_class WHERE oid = ANY($2)
-            UNION ALL SELECT oid, xmin FROM pg_class WHERE relkind = 'c' AND relnamespace NOT IN (TABLE temporary))
+        row_type AS (SELECT it.* FROM unnest($2) AS id, LATERAL (SELECT oid, xmin FROM pg_class WHERE oid = id OFFSET 0) AS it
+            UNION ALL SELECT oid, xmin FROM pg_class
+                WHERE oid >= 16384 AND relkind = 'c' AND relnamespace NOT IN (TABLE temporary))
     SELECT fact FROM relation, LATERAL (
         SELECT concat_ws(' ', 'class', relation.oid, relation.xmin)
         UNION ALL SELECT concat_ws(' ', 'namesake', oid) FROM pg_class WHERE relname = relation.relname
@@ -217,10 +218,8 @@ impl Fingerprinter {
 const PARAMETERS: [Type; 4] = [Type::OID_ARRAY, Type::OID_ARRAY, Type::TEXT_ARRAY, Type::TEXT_ARRAY];
 
 fn fingerprint_sql(further_facts: &str) -> String {
-    // A transaction's ID changes the sum whenever it adds or alters a row, and the count shows a removed row.
     let catalogs = String::from_iter(CATALOGS.map(|(catalog, condition)| {
-        let sum = "sum(hashint8extended(xmin::text::bigint, 0))";
-        format!(" UNION ALL SELECT concat_ws(' ', '{catalog}', count(*), {sum}) FROM {catalog} WHERE {condition}")
+        format!(" UNION ALL SELECT '{catalog} ' || xmin::text FROM {catalog} WHERE {condition}")
     }));
     format!("SELECT sum(hashtextextended(fact, 0))::text FROM ({RELATIONS}{catalogs}{further_facts}) AS facts (fact)")
 }

@@ -29,12 +29,12 @@ const BATCH_SIZE_MAX: usize = 1 << 20;
 
 /// The time between two reports of a sustained stream. Each costs queries and a call to each member, however much it
 /// covers. So the more commits it has had, the longer the next one waits.
-const REPORT_INTERVAL: Duration = Duration::from_millis(8);
+const REPORT_INTERVAL: Duration = Duration::from_millis(3);
 const REPORT_INTERVAL_PER_COMMIT: Duration = Duration::from_millis(2);
-const REPORT_INTERVAL_MAX: Duration = Duration::from_millis(24);
+const REPORT_INTERVAL_MAX: Duration = Duration::from_millis(32);
 
 /// After a lull, this many reports need not wait, so that a few commits which follow each other closely are not delayed.
-const REPORT_BURST: u32 = 8;
+const REPORT_BURST: u32 = 16;
 
 /// How long the stream may take to reach a new snapshot by itself, before a barrier makes the server flush its WAL.
 const SUCCESSOR_WAIT: Duration = Duration::from_millis(40);
