@@ -8,7 +8,7 @@ pub use crate::{
         copies::{CopySlots, CopyStats, GroupCopies},
         edit::{BatchOwner, EDITED_KEYS_MAX, EditOrder, EditOutcome, EditOutcomes, EditPath, LocalEdit},
         editor::{Draft, EditScope, Editor, KeyOpener, KeyScope, KeyUses},
-        feed::{FeedCounters, FeedState, FollowingReport},
+        feed::{FeedCounters, FeedState, FollowingReport, LOOSE_TAGS_MARKER},
         fill::FillPath,
         flush::FlushPath,
         insight::RequestCounters,

@@ -55,7 +55,7 @@ pub struct FeedProgress {
 
 /// A live subscription to the changes that affect one query.
 pub struct QuerySubscription {
-    /// Identifies the database, the run of its server, and the settings that the query's results depend on.
+    /// Identifies the database, the run of its server, and whatever else all nodes must agree on to cache a result.
     pub server: u64,
     /// The query's share of its node's stream.
     pub stream: Arc<dyn QueryStream>,

@@ -197,7 +197,11 @@ impl MemoryStore {
         // Prefetch the old entry, if any, while the new one is built.
         self.shard(hash).pin(&self.readers.enter(self.shard_index(hash))).prefetch_entries(hash.locator());
         let compressed = self.compression.as_ref().and_then(|it| it.prepare_insert(self, key, value?, meta));
-        let entry = compressed.or_else(|| Entry::new(key, value, meta))?;
+        let entry = match compressed {
+            Some(entry) => entry,
+            None if self.marks.has_many_implied_tags(key) => Entry::with_tag_check(key, value, meta)?,
+            None => Entry::new(key, value, meta)?,
+        };
         let cost = entry.cost();
         if cost > self.budget.capacity() {
             return None;

@@ -11,6 +11,7 @@
 //! invalidates, and can then be *forgotten*. It still counts against a value whose load was running all that time.
 
 use std::{
+    cell::Cell,
     panic::RefUnwindSafe,
     sync::{
         Arc, OnceLock,
@@ -51,6 +52,9 @@ pub trait KeyTags: Send + Sync + RefUnwindSafe + 'static {
     /// Returns whether `is_match` accepts the name of one of the key's tags.
     fn any(&self, key: &[u8], is_match: &dyn Fn(&[u8]) -> bool) -> bool;
 }
+
+/// Each tag that follows from a key has to be hashed for a check, so few of them take as long as many others.
+const FEW_IMPLIED_TAGS: usize = 2;
 
 /// How many names of one tag number keep their marks even after a pass. That makes room for about 400,000 tags in 8 MiB.
 const NAMES_PER_NUMBER_KEPT: usize = 120;
@@ -393,8 +397,21 @@ impl StoreMarks {
 
     #[inline(never)]
     fn is_invalidated_by_any_tag(&self, entry: &Entry) -> bool {
-        entry.tags().is_some_and(|tags| self.has_invalidated_tag(entry, tags))
-            || self.has_invalidated_implied_tag(entry.key(), entry.has_value(), entry.load_start(), MarkReach::Kept)
+        let (load_start, reach) = (entry.load_start(), MarkReach::Kept);
+        let by_own = || entry.tags().is_some_and(|tags| self.is_invalidated_by_tag(tags, load_start, reach));
+        let by_implied = || self.has_invalidated_implied_tag(entry.key(), entry.has_value(), load_start, reach);
+        match self.implied {
+            ImpliedTags::OfKey(_) => self.check_unless_known(entry, || by_own() || by_implied()),
+            _ => entry.tags().is_some() && self.check_unless_known(entry, by_own) || by_implied(),
+        }
+    }
+
+    /// Returns whether the tags of a key are worth the memory for a [tag check](Entry::tag_check).
+    #[inline]
+    pub(super) fn has_many_implied_tags(&self, key: &[u8]) -> bool {
+        let ImpliedTags::OfKey(tags) = &self.implied else { return false };
+        let count = Cell::new(0);
+        tags.any(key, &|_| count.replace(count.get() + 1) == FEW_IMPLIED_TAGS)
     }
 
     #[inline(never)]
@@ -425,9 +442,9 @@ impl StoreMarks {
             || tags.is_some_and(|tags| self.is_invalidated_by_tag(tags, load_start, reach))
     }
 
-    #[inline(never)]
-    fn has_invalidated_tag(&self, entry: &Entry, tags: &[Tag]) -> bool {
-        let compare = || self.is_invalidated_by_tag(tags, entry.load_start(), MarkReach::Kept);
+    /// Calls `compare`, unless that has found the entry valid and no mark has risen since.
+    #[inline]
+    fn check_unless_known(&self, entry: &Entry, compare: impl Fn() -> bool) -> bool {
         let Some(last_check) = entry.tag_check() else { return compare() };
         // Read the count before the marks, so that a mark that rises during the comparison causes another one. The low
         // bit tells a stamp from the zero of a new entry. A stamp recurs only after 2^31 raises.

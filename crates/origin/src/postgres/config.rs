@@ -5,7 +5,7 @@ use std::{path::PathBuf, sync::Arc};
 use super::{statement::SqlStatements, url::PostgresUrl};
 use crate::{
     ConfigError, SqlFormat,
-    sql::{KeyPattern, check_other_statements, no_upsert_error, with_line_feeds},
+    sql::{KeyPattern, check_other_statements, has_parameter, no_upsert_error, with_line_feeds},
 };
 
 /// The default pool size. Databases perform better with few connections, and ten nodes with ten each fit PostgreSQL's
@@ -96,7 +96,8 @@ impl PostgresConfig {
 
     /// Sets the form of the keys, such as `{category}:{page}`. `select` takes their parts as `$1`, `$2` and so on, and a
     /// key of another form is not found. In each part but the last, a backslash must precede a backslash and the
-    /// separator's first character. Such an origin is read-only, and has no `select_many`.
+    /// separator's first character. Such an origin is read-only, and has no `select_many`. A part may be an array such
+    /// as `{1,2}`. A `select` without parameters needs no form, and has the only key `all`.
     #[must_use]
     pub fn key(mut self, pattern: impl Into<String>) -> Self {
         self.key = Some(pattern.into());
@@ -233,11 +234,15 @@ impl PostgresConfig {
         if self.sql.upsert.is_none() && self.sql.upsert_many.is_some() {
             return Err(no_upsert_error());
         }
-        let pattern = KeyPattern::parse(self.key.as_deref())?;
+        let pattern = self.parse_key()?;
         let SqlStatements { select_many, upsert, delete, format, .. } = &self.sql;
         let other = [("select_many", select_many), ("upsert", upsert), ("delete", delete)];
         check_other_statements(&pattern, *format, other.map(|(setting, sql)| (setting, sql.is_some())))?;
         Ok((PostgresUrl::parse(&self.url)?, pattern))
+    }
+
+    pub(super) fn parse_key(&self) -> Result<Arc<KeyPattern>, ConfigError> {
+        KeyPattern::parse(self.key.as_deref(), has_parameter(&self.sql.select, &['$']))
     }
 }
 

@@ -6,7 +6,6 @@ mod column_type;
 mod config;
 mod connections;
 mod follow;
-mod key_precision;
 mod key_type;
 mod lock_wait;
 mod pool;
@@ -16,6 +15,7 @@ mod quota;
 mod rejection;
 mod role;
 mod row;
+mod select;
 mod servers;
 mod spelling;
 mod statement;
@@ -26,42 +26,33 @@ mod watch;
 
 use std::{
     borrow::Cow,
-    pin::pin,
     sync::{Arc, OnceLock},
     time::Duration,
 };
 
 use bytes::Bytes;
-use futures_util::{
-    TryStreamExt,
-    future::{BoxFuture, try_join_all},
-};
+use futures_util::future::{BoxFuture, join_all};
 use larder_core::{
-    Error, Key, LoadError, LoadRequest, Loaded, Loader,
+    Error, Found, Key, LoadError, LoadRequest, Loaded, Loader, LogLimit,
     internal::{KeySpelling, KeyTags, OriginScope, QueryFeed},
 };
 use tokio::time::Instant;
-use tokio_postgres::{
-    Row,
-    error::{DbError, SqlState},
-};
+use tokio_postgres::error::DbError;
 
 pub use self::{changes::PostgresChanges, config::PostgresConfig, follow::Explanation};
 use self::{
-    column_type::{ColumnType, ColumnValue},
-    follow::QueryFollower,
+    follow::{LoadTerms, QueryFollower, QueryTags},
     key_type::KeyType,
     lock_wait::WriteTurns,
     pool::{ConnectError, PooledConnection, PostgresPool},
     quota::Purpose,
+    select::{refresh_types_for_keys, select_all, select_lifetime, select_one},
     servers::Endpoint,
-    statement::{PreparedSelect, SqlStatements, is_stale_statement},
+    statement::{SqlStatements, is_stale_statement},
 };
 use crate::{
     ConfigError, SqlFormat,
-    sql::{
-        BatchRows, KeyPattern, KeyRows, Reads, RowCollector, define_reads, define_writes, warn_of_unknown_spellings,
-    },
+    sql::{KeyPattern, KeyRows, Reads, define_reads, define_writes, warn_of_unknown_spellings},
     too_large,
 };
 
@@ -119,6 +110,7 @@ pub struct PostgresOrigin {
     definition: String,
     source: String,
     unknown_spellings: OnceLock<&'static str>,
+    lifetime_warnings: LogLimit,
 }
 
 /// An origin's share of the connections and of the feed that one [`OriginScope`] has for its database.
@@ -161,6 +153,7 @@ impl PostgresOrigin {
             sql,
             batch_len_max,
             unknown_spellings: OnceLock::new(),
+            lifetime_warnings: LogLimit::default(),
         })
     }
 
@@ -264,22 +257,54 @@ impl PostgresOrigin {
         }
     }
 
-    async fn acquire_for_load(&self) -> Result<PooledConnection, ConnectError> {
+    async fn acquire_for_load(&self) -> Result<(PooledConnection, Option<LoadTerms>), ConnectError> {
         let DatabaseAccess { pool, follower } = self.access();
         match follower {
-            Some(follower) => follower.acquire().await,
-            None => pool.acquire(Purpose::Load).await,
+            Some(follower) => follower.acquire().await.map(|(connection, terms)| (connection, Some(terms))),
+            None => Ok((pool.acquire(Purpose::Load).await?, None)),
         }
     }
 
+    /// Runs `select` for these keys, and also returns how long each value holds by the clock.
+    async fn with_lifetimes<T>(
+        &self,
+        (connection, terms): (&PooledConnection, Option<&LoadTerms>),
+        keys: &[&Key],
+        select: impl Future<Output = T>,
+    ) -> (Vec<Option<Duration>>, T) {
+        let Some(sql) = terms.and_then(LoadTerms::lifetime_sql) else { return (Vec::new(), select.await) };
+        let lifetimes = keys.iter().map(async |key| {
+            select_lifetime(connection, sql, key).await.unwrap_or_else(|error| {
+                if let Some(skipped) = self.lifetime_warnings.admit(()) {
+                    tracing::warn!(
+                        error = crate::root_cause(&error),
+                        skipped,
+                        "a value is not cached, because its lifetime is unknown"
+                    );
+                }
+                Some(Duration::ZERO)
+            })
+        });
+        if let [_] = keys {
+            // Both statements are sent at once, in this order.
+            return tokio::join!(biased; join_all(lifetimes), select);
+        }
+        (join_all(lifetimes).await, select.await)
+    }
+
     /// Returns a connection that has run a query, and what is needed to turn the query's rows into results.
-    async fn finish_load(&self, connection: PooledConnection, error: Option<&tokio_postgres::Error>) -> LoadEnd<'_> {
-        let is_cacheable = match &self.access().follower {
-            Some(follower) if error.is_none() => follower.is_followed_at(&connection).await,
+    async fn finish_load(
+        &self,
+        (connection, terms): (PooledConnection, Option<LoadTerms>),
+        lifetimes: Vec<Option<Duration>>,
+        error: Option<&tokio_postgres::Error>,
+    ) -> LoadEnd<'_> {
+        let is_cacheable = match (&self.access().follower, terms) {
+            (Some(follower), Some(terms)) if error.is_none() => follower.allows_caching(&connection, &terms).await,
             _ => true,
         };
         connection.release_after(error);
-        LoadEnd { reads: self.sql.reads(), is_cacheable }
+        LoadEnd { reads: self.sql.reads(), is_cacheable, lifetimes }
     }
 
     /// Returns true if `upsert` or `delete` is set. Otherwise all writes are refused.
@@ -292,12 +317,19 @@ impl PostgresOrigin {
 struct LoadEnd<'sql> {
     reads: Reads<'sql>,
     is_cacheable: bool,
+    /// One for each request, if the query reads the clock.
+    lifetimes: Vec<Option<Duration>>,
 }
 
 impl LoadEnd<'_> {
-    fn result(&self, rows: KeyRows, request: &LoadRequest) -> Result<Loaded, LoadError> {
+    fn result(&self, place: usize, rows: KeyRows, request: &LoadRequest) -> Result<Loaded, LoadError> {
         let loaded = rows.into_loaded(self.reads, request.value_len_max)?;
-        Ok(if self.is_cacheable { loaded } else { loaded.with_ttl(Duration::ZERO) })
+        let lifetime = self.lifetimes.get(place).copied().flatten();
+        Ok(match loaded.found {
+            _ if !self.is_cacheable => loaded.with_ttl(Duration::ZERO),
+            Found::Value(value) => Loaded::value(value.with_expiry(lifetime)),
+            found => Loaded { found, ttl: lifetime },
+        })
     }
 }
 
@@ -310,9 +342,11 @@ impl std::fmt::Debug for PostgresOrigin {
 impl Loader for PostgresOrigin {
     fn load(&self, request: LoadRequest) -> BoxFuture<'_, Result<Loaded, LoadError>> {
         Box::pin(async move {
-            let mut connection = self.acquire_for_load().await.map_err(Error::from)?;
+            let (mut connection, terms) = self.acquire_for_load().await.map_err(Error::from)?;
             refresh_types_for_keys(&mut connection, &[&request.key]).await?;
-            let mut found = select_one(&connection, &request.key, request.value_len_max).await;
+            let select = select_one(&connection, &request.key, request.value_len_max);
+            let (lifetimes, mut found) =
+                self.with_lifetimes((&connection, terms.as_ref()), &[&request.key], select).await;
             if let Err(error) = &found
                 && is_stale_statement(error)
                 && connection.reprepare(Some(error)).await
@@ -324,8 +358,8 @@ impl Loader for PostgresOrigin {
                 // Dropping the connection cancels the rest of the list.
                 return Err(too_large(request.value_len_max).into());
             }
-            let end = self.finish_load(connection, found.as_ref().err()).await;
-            end.result(found.map_err(|error| load_error(&error))?, &request)
+            let end = self.finish_load((connection, terms), lifetimes, found.as_ref().err()).await;
+            end.result(0, found.map_err(|error| load_error(&error))?, &request)
         })
     }
 
@@ -356,7 +390,7 @@ impl Loader for PostgresOrigin {
         };
         let canonical =
             self.pattern.respell(key, |place, part| spellings[place].key_type.canonical(part).map(Cow::into_owned));
-        let is_stored = spellings[0].key_type == KeyType::Citext;
+        let is_stored = spellings.first().is_some_and(|part| part.key_type == KeyType::Citext);
         if let Some(canonical) = canonical {
             return KeySpelling::Alias { canonical, is_stored };
         }
@@ -376,7 +410,14 @@ impl Loader for PostgresOrigin {
     }
 
     fn key_tags(&self) -> Option<Arc<dyn KeyTags>> {
-        (self.is_followed() || !self.pattern.is_plain()).then(|| self.pattern.clone() as _)
+        if self.is_followed() {
+            return Some(Arc::new(QueryTags(self.pattern.clone())));
+        }
+        (!self.pattern.is_plain()).then(|| self.pattern.clone() as _)
+    }
+
+    fn only_shortens_lifetimes(&self) -> bool {
+        self.is_followed()
     }
 
     fn query_feed(&self) -> Option<Arc<dyn QueryFeed>> {
@@ -400,133 +441,22 @@ impl Loader for PostgresOrigin {
         requests: Vec<LoadRequest>,
     ) -> BoxFuture<'_, Result<Vec<Result<Loaded, LoadError>>, LoadError>> {
         Box::pin(async move {
-            let mut connection = self.acquire_for_load().await.map_err(Error::from)?;
+            let (mut connection, terms) = self.acquire_for_load().await.map_err(Error::from)?;
             let keys: Vec<&Key> = requests.iter().map(|request| &request.key).collect();
             refresh_types_for_keys(&mut connection, &keys).await?;
-            let mut found = select_all(&connection, &keys).await;
+            let select = select_all(&connection, &keys);
+            let (lifetimes, mut found) = self.with_lifetimes((&connection, terms.as_ref()), &keys, select).await;
             if let Err(error) = &found
                 && is_stale_statement(error)
                 && connection.reprepare(Some(error)).await
             {
                 found = select_all(&connection, &keys).await;
             }
-            let end = self.finish_load(connection, found.as_ref().err()).await;
+            let end = self.finish_load((connection, terms), lifetimes, found.as_ref().err()).await;
             let results = requests.iter().zip(found.map_err(|error| load_error(&error))?);
-            Ok(results.map(|(request, rows)| end.result(rows, request)).collect())
+            Ok(results.enumerate().map(|(place, (request, rows))| end.result(place, rows, request)).collect())
         })
     }
-}
-
-type QueryResult<T> = Result<T, tokio_postgres::Error>;
-
-/// Returns whether the server has rejected a key as no label of its enum.
-fn is_unknown_label(error: &tokio_postgres::Error) -> bool {
-    error.as_db_error().is_some_and(|error| error.routine() == Some("enum_recv"))
-}
-
-/// Prepares the statements again if a key doesn't fit its column. This is the only way to notice that an `int` was
-/// widened to `bigint`. Likewise, nothing would fail if a `char(n)` had become text, but the statement would still drop
-/// the spaces at the end of a key.
-async fn refresh_types_for_keys(connection: &mut PooledConnection, keys: &[&Key]) -> Result<(), Error> {
-    let mut parts = keys.iter().filter_map(|key| connection.pattern().split(key.as_bytes()));
-    let select = &connection.prepared().select;
-    if parts.any(|parts| !select.can_take(&parts) || select.drops_spaces_of(&parts)) {
-        // If this fails, the keys that don't fit are still treated as not found.
-        let _reprepared = connection.reprepare(None).await;
-    }
-    if connection.is_poisoned() {
-        return Err(Error::origin("the PostgreSQL origin can't be reached: check that it is running"));
-    }
-    Ok(())
-}
-
-/// Runs `select` for `key`. Reads no further rows once the value is longer than `len_max`.
-async fn select_one(connection: &PooledConnection, key: &Key, len_max: usize) -> QueryResult<KeyRows> {
-    let select = &connection.prepared().select;
-    let Some(parts) = connection.pattern().split(key.as_bytes()).filter(|parts| select.can_take(parts)) else {
-        return Ok(KeyRows::default());
-    };
-    let collect = async {
-        let (mut found, mut is_json) = (RowCollector::new(select.format, len_max), false);
-        let mut rows = pin!(select.run(connection.client(), &parts).await?);
-        while let Some(row) = rows.try_next().await? {
-            is_json = ends_with_json(&row);
-            if !found.add(copy_column(&row, 0)?) {
-                break;
-            }
-        }
-        Ok(found.finish().of_json_column(is_json))
-    };
-    match collect.await {
-        Err(error) if is_unknown_label(&error) || is_negative_count(&error) => Ok(KeyRows::default()),
-        found => found,
-    }
-}
-
-/// Returns whether a part of the key has made a `LIMIT` or an `OFFSET` negative.
-fn is_negative_count(error: &tokio_postgres::Error) -> bool {
-    let states = [SqlState::INVALID_ROW_COUNT_IN_LIMIT_CLAUSE, SqlState::INVALID_ROW_COUNT_IN_RESULT_OFFSET_CLAUSE];
-    error.code().is_some_and(|state| states.contains(state))
-}
-
-/// Looks at the row and not at its statement, because behind a pooler a column's type can change without an error.
-fn ends_with_json(row: &Row) -> bool {
-    let last = row.columns().last().and_then(|column| ColumnType::from_type(column.type_()));
-    matches!(last, Some(ColumnType::Json | ColumnType::Jsonb))
-}
-
-/// Copies a column out of the connection's larger read buffer.
-fn copy_column(row: &Row, index: usize) -> QueryResult<Option<Bytes>> {
-    Ok(row.try_get::<_, Option<ColumnValue<'_>>>(index)?.map(|ColumnValue(value)| Bytes::copy_from_slice(&value)))
-}
-
-/// Returns the rows of `keys`, in order.
-async fn select_all(connection: &PooledConnection, keys: &[&Key]) -> QueryResult<Vec<KeyRows>> {
-    let mut found = match &connection.prepared().select_many {
-        Some(select_many) => match select_batch(connection, select_many, keys).await {
-            Err(error) if is_unknown_label(&error) => vec![None; keys.len()],
-            found => found?,
-        },
-        None => vec![None; keys.len()],
-    };
-    // Look up the keys that the batch missed, pipelining the queries.
-    let missing = keys.iter().zip(&mut found).filter(|(_, found)| found.is_none());
-    let lookups = missing.map(async |(key, found)| {
-        *found = Some(select_one(connection, key, usize::MAX).await?);
-        Ok::<_, tokio_postgres::Error>(())
-    });
-    try_join_all(lookups).await?;
-    Ok(found.into_iter().map(Option::unwrap_or_default).collect())
-}
-
-/// Runs `select_many` and returns one result per key, which is `None` if the key has to be looked up with `select`.
-async fn select_batch(
-    connection: &PooledConnection,
-    select_many: &PreparedSelect,
-    keys: &[&Key],
-) -> QueryResult<Vec<Option<KeyRows>>> {
-    let key_type = select_many.key_types[0];
-    let is_folded = connection.prepared().spellings[0].key_type == key_type;
-    // A batch has the parsed keys, which may not stand for their other spellings.
-    let parse = |key| key_type.parse(key).filter(|parsed| is_folded || **parsed == *key);
-    let parsed: Vec<_> = keys.iter().map(|key| parse(key.as_bytes())).collect();
-    let mut found = BatchRows::new(parsed.iter().flatten().map(|key| &**key));
-    let (requested, mut is_json) = (found.keys(), false);
-    if !requested.is_empty() {
-        for row in select_many.run_many(connection.client(), &requested).await? {
-            is_json = ends_with_json(&row);
-            let first = copy_column(&row, 0)?.unwrap_or_default();
-            let keyed = match select_many.row_key {
-                None => Some((first, copy_column(&row, 1)?)),
-                Some(row_key) => row_key.split(&first).map(|(key, value)| (key, Some(value))),
-            };
-            let Some((key, value)) = keyed else { continue };
-            if let Some(key) = key_type.parse(&key) {
-                found.add(&key, value);
-            }
-        }
-    }
-    Ok(parsed.iter().map(|key| Some(found.get(key.as_deref()?)?.of_json_column(is_json))).collect())
 }
 
 /// Returns an error's SQLSTATE as five ASCII characters. A server or a proxy can send any text in its place.

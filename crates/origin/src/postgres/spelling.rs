@@ -4,8 +4,7 @@ use tokio_postgres::{Client, Error, types::Type};
 
 use super::{
     column_type::ColumnType,
-    key_precision::is_catalog_unreadable,
-    key_type::KeyType,
+    key_type::{KeyType, is_catalog_unreadable},
     pooler::query_text,
     statement::{PreparedWrite, SqlStatements, unspecified_type},
 };
@@ -140,6 +139,7 @@ async fn find_spelling(
         (_, KeyUse::Converted) if key_type.may_have_precision() => "the statement converts the key or its column",
         (_, KeyUse::Folded) => "delete or the locale does not fold the key as select does",
         (KeyType::Column(ColumnType::Jsonb), _) => "jsonb ignores spaces and the order of members",
+        (KeyType::Array(_), _) => "an array can be spelled in several ways",
         (TEXT, _) if has_loose_column(client, select).await? => "the column has a nondeterministic collation",
         _ => return Ok(PartSpelling::known(key_type)),
     };

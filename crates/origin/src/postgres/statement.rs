@@ -20,8 +20,7 @@ use tokio_postgres::{
 
 use super::{
     column_type::{BindParameter, ColumnType},
-    key_precision::KeyPrecision,
-    key_type::KeyType,
+    key_type::{KeyPrecision, KeyType},
     lock_wait,
     procedure::is_stale_inside,
     row::{self, RowKey},
@@ -456,6 +455,13 @@ impl PreparedSelect {
         let bound = Vec::from_iter(self.key_types.iter().zip(parts).map(|(key_type, part)| key_type.bind(part)));
         let parameters = Vec::from_iter(bound.iter().map(|parameter| &**parameter as _));
         self.statement.query(client, &parameters).await
+    }
+
+    /// Runs another statement with the same parameters, which returns one row.
+    pub(super) async fn run_other(&self, client: &Client, sql: &str, parts: &KeyParts<'_>) -> Result<Row, Error> {
+        let bound = Vec::from_iter(self.key_types.iter().zip(parts).map(|(key_type, part)| key_type.bind(part)));
+        let parameters = Vec::from_iter(bound.iter().map(|parameter| &**parameter as _));
+        client.query_typed_one(sql, &zip_with_types(&parameters, self.statement.types())).await
     }
 
     /// Returns whether row security hides the key's row from updates. A query that locks its rows is subject to the

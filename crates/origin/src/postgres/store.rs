@@ -11,12 +11,13 @@ use tokio::time::{Instant, sleep, timeout_at};
 use tokio_postgres::Error;
 
 use super::{
-    PostgresOrigin, is_unknown_label,
+    PostgresOrigin,
     lock_wait::{PATIENT_LOCK_WAIT, WriteSession, is_lock_timeout},
     pool::PooledConnection,
     procedure::{CallSchedule, is_refused_commit},
     quota::Purpose,
     rejection::{RejectionCause, rejection_cause, to_update_error},
+    select::is_unknown_label,
     select_one,
     statement::{
         PreparedStatements, PreparedWrite, SqlStatements, is_read_only, is_stale_write, is_statement_name_error,

@@ -7,7 +7,7 @@ use super::{
     text::{PieceKind, pieces},
 };
 
-/// `AND` can precede a whole key only as a part of `BETWEEN`, because no key is a Boolean.
+/// `AND` can precede a whole key only as a part of `BETWEEN`, because this is never asked about a Boolean.
 const COMPARISONS: [&str; 9] = ["=", "<>", "!=", "<", "<=", ">", ">=", "between", "and"];
 
 const OPERATOR_CHARS: &str = "+-*/<>=~!@#%^&|?:";

@@ -1,7 +1,6 @@
 //! [`KeyPattern`]: splits a key such as `7:EUR:0` into the parameters of a statement.
 //!
-//! The pattern also names the tags of a key: `category:7` for each part, one for each pair of parts, and the key itself.
-//! They don't depend on the query's plan, because two nodes may have different plans.
+//! Each part also gives the key a tag, such as `category:7`.
 
 use std::{borrow::Cow, sync::Arc};
 
@@ -9,8 +8,11 @@ use larder_core::{Key, internal::KeyTags};
 
 use crate::ConfigError;
 
-/// Each pair of parts has a tag that a hit must check, so their number is limited.
+/// Each part has tags that a hit must check, so their number is limited.
 const PARTS_MAX: usize = 8;
+
+/// The only key of a statement without parameters.
+const ONLY_KEY: &str = "all";
 
 /// Makes the next byte part of a value, although it is the first of a separator.
 const ESCAPE: u8 = b'\\';
@@ -33,8 +35,11 @@ struct Part {
 }
 
 impl KeyPattern {
-    /// Without a pattern, the whole key is the only part.
-    pub(crate) fn parse(pattern: Option<&str>) -> Result<Arc<Self>, ConfigError> {
+    /// Without a pattern, the whole key is the only part, if the statement has a parameter for that.
+    pub(crate) fn parse(pattern: Option<&str>, has_parameter: bool) -> Result<Arc<Self>, ConfigError> {
+        if pattern.is_none() && !has_parameter {
+            return Ok(Arc::new(Self { prefix: ONLY_KEY.to_owned(), parts: Vec::new() }));
+        }
         let invalid = |problem: &str| ConfigError::new("key", format!("{problem}, as in \"{{category}}:{{page}}\""));
         let mut pieces = pattern.unwrap_or("{key}").split('{');
         let prefix = pieces.next().unwrap_or_default().to_owned();
@@ -72,7 +77,9 @@ impl KeyPattern {
 
     /// Returns `None` if the key does not have this form. No two keys have the same parts.
     pub(crate) fn split<'key>(&self, key: &'key [u8]) -> Option<KeyParts<'key>> {
-        let (last, others) = self.parts.split_last()?;
+        let Some((last, others)) = self.parts.split_last() else {
+            return (key == self.prefix.as_bytes()).then(Vec::new);
+        };
         let mut rest = key.strip_prefix(self.prefix.as_bytes())?.strip_suffix(last.suffix.as_bytes())?;
         let mut values = Vec::with_capacity(self.len());
         for part in others {
@@ -124,11 +131,12 @@ impl KeyPattern {
     }
 
     /// Appends a part's name and value to a tag.
-    fn extend_tag(&self, tag: &mut Vec<u8>, place: usize, value: &[u8]) {
+    pub(crate) fn extend_tag(&self, tag: &mut Vec<u8>, place: usize, value: &[u8]) {
         if !tag.is_empty() {
             tag.push(b',');
         }
-        tag.extend(self.parts[place].name.bytes().chain(*b":"));
+        tag.extend_from_slice(self.parts[place].name.as_bytes());
+        tag.push(b':');
         tag.extend_from_slice(value);
     }
 }
@@ -138,40 +146,15 @@ impl KeyPattern {
     pub(crate) fn name(&self, place: usize) -> &str {
         &self.parts[place].name
     }
-
-    /// Returns a scope that covers all keys with the given parts, or `None` if there can be no such key.
-    pub(crate) fn scope(&self, values: &[Option<impl AsRef<[u8]>>]) -> Option<larder_core::changes::Changed> {
-        use larder_core::changes::Changed;
-
-        let values = Vec::from_iter(values.iter().map(|value| Some(fold_uuid(value.as_ref()?.as_ref().into()))));
-        if let Some(all) = values.iter().map(Option::as_ref).collect::<Option<Vec<_>>>() {
-            return Key::new(self.join(&all)).ok().map(Changed::Key);
-        }
-        let mut tag = Vec::new();
-        let known = values.iter().enumerate().filter_map(|(place, value)| Some((place, value.as_ref()?)));
-        known.take(2).for_each(|(place, value)| self.extend_tag(&mut tag, place, value));
-        Some(if tag.is_empty() { Changed::Everything } else { Changed::Tag(tag.into()) })
-    }
 }
 
 impl KeyTags for KeyPattern {
     fn any(&self, key: &[u8], is_match: &dyn Fn(&[u8]) -> bool) -> bool {
-        if self.is_plain() {
-            return is_match(&fold_uuid(key.into()));
-        }
-        let Some(values) = self.split(key) else { return false };
-        let values = Vec::from_iter(values.into_iter().map(fold_uuid));
-        let mut tag = self.join(&values);
-        if is_match(&tag) {
-            return true;
-        }
-        let mut has_match_for = |places: &[usize]| {
+        let mut tag = Vec::new();
+        self.split(key).into_iter().flatten().enumerate().any(|(place, value)| {
             tag.clear();
-            places.iter().for_each(|place| self.extend_tag(&mut tag, *place, &values[*place]));
+            self.extend_tag(&mut tag, place, &fold_uuid(&value));
             is_match(&tag)
-        };
-        (0..self.len()).any(|first| {
-            has_match_for(&[first]) || (first + 1..self.len()).any(|second| has_match_for(&[first, second]))
         })
     }
 }
@@ -193,10 +176,10 @@ fn take_value<'key>(rest: &mut &'key [u8], separator: &[u8]) -> Option<Cow<'key,
 }
 
 /// Gives both cases of a UUID the same tags. A node may have cached one in capitals, as when its column was still text.
-fn fold_uuid(value: Cow<'_, [u8]>) -> Cow<'_, [u8]> {
+pub(crate) fn fold_uuid(value: &[u8]) -> Cow<'_, [u8]> {
     const UUID_LEN: usize = 36;
     let has_capitals = value.len() == UUID_LEN && value[8] == b'-' && value.iter().any(u8::is_ascii_uppercase);
-    if has_capitals { value.to_ascii_lowercase().into() } else { value }
+    if has_capitals { value.to_ascii_lowercase().into() } else { value.into() }
 }
 
 #[cfg(test)]
@@ -204,7 +187,7 @@ mod tests {
     use super::*;
 
     fn pattern(text: &str) -> Arc<KeyPattern> {
-        KeyPattern::parse(Some(text)).unwrap()
+        KeyPattern::parse(Some(text), true).unwrap()
     }
 
     #[test]
@@ -248,28 +231,8 @@ mod tests {
             ("{a}}", "open"),
             ("{ a }", "letters"),
         ] {
-            let error = KeyPattern::parse(Some(text)).unwrap_err();
+            let error = KeyPattern::parse(Some(text), true).unwrap_err();
             assert!(error.message().contains(expected), "{text}: {error}");
-        }
-    }
-
-    #[cfg(feature = "postgres")]
-    #[test]
-    fn scope_covers_the_keys_with_its_parts() {
-        use larder_core::changes::Changed;
-
-        let pattern = pattern("{a}:{b}:{c}");
-        let covers = |parts: [Option<&str>; 3], key: &str| match pattern.scope(&parts).unwrap() {
-            Changed::Key(name) => pattern.any(key.as_bytes(), &|tag| tag == name.as_bytes()),
-            Changed::Tag(name) => pattern.any(key.as_bytes(), &|tag| *tag == *name),
-            Changed::Everything => true,
-        };
-        let uuid = "0193a5c8-e000-7000-8010-00000000002a";
-        for known in 0..8 {
-            let parts = [(1, "x:"), (2, uuid), (4, "z")].map(|(bit, value)| (known & bit != 0).then_some(value));
-            assert!(covers(parts, &format!(r"x\::{}:z", uuid.to_uppercase())), "{parts:?}");
-            assert_eq!(covers(parts, &format!("w:{uuid}:z")), parts[0].is_none(), "{parts:?}");
-            assert_eq!(covers(parts, &format!(r"x\::{uuid}:w")), parts[2].is_none(), "{parts:?}");
         }
     }
 }

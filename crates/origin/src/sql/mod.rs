@@ -18,7 +18,7 @@ pub(crate) use self::{
     batch::{find_batch_flaw, warn_of_unused_batch},
     column_names::check_column_names,
     key_pattern::KeyPattern,
-    parameters::{counts_rows, focus_on_part, uses_parameter},
+    parameters::{counts_rows, focus_on_part, has_parameter, uses_parameter},
     rows::{BatchRows, KeyRows, Reads, RowCollector},
     shape::{KeyUse, Unchanged, WriteShape},
     text::with_line_feeds,
@@ -26,7 +26,7 @@ pub(crate) use self::{
 #[cfg(feature = "postgres")]
 pub(crate) use self::{
     comparisons::ComparedKey,
-    key_pattern::KeyParts,
+    key_pattern::{KeyParts, fold_uuid},
     parameters::replace_parameters,
     shape::{compared_column, inserted_table, is_call},
     text::unterminated,
@@ -99,6 +99,7 @@ pub(crate) fn check_other_statements(
     let Some((setting, _)) = other.into_iter().find(|(_, is_set)| *is_set) else { return Ok(()) };
     let cause = match format {
         SqlFormat::Rows => "format = \"rows\"",
+        _ if pattern.len() == 0 => "a select without a parameter",
         _ if !pattern.is_plain() => "a key that has parts",
         _ => return Ok(()),
     };
@@ -108,6 +109,7 @@ pub(crate) fn check_other_statements(
 /// Says which parameters a statement must take for keys with `len` parts.
 pub(crate) fn parameters_error(setting: &'static str, sql: &str, len: usize) -> ConfigError {
     let expected = match len {
+        0 => "no parameter".to_owned(),
         1 => "one parameter, $1, unless key names several parts".to_owned(),
         _ => format!("the parameters $1 to ${len}, one for each part of key"),
     };

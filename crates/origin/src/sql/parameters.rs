@@ -3,6 +3,7 @@
 use super::{
     is_identifier_char,
     shape::{as_strs, tokenize},
+    text::{PieceKind, pieces},
 };
 
 /// Replaces each parameter such as `$2` or `?2` with the text for its number.
@@ -30,6 +31,11 @@ pub(crate) fn focus_on_part(sql: &str, place: usize) -> String {
 /// Returns whether a statement has a parameter such as `$3` outside its comments and quotes.
 pub(crate) fn uses_parameter(sql: &str, parameter: &str) -> bool {
     tokenize(sql).iter().any(|word| word == parameter)
+}
+
+/// Returns whether a statement has a parameter. `signs` are the characters with which one can begin in its database.
+pub(crate) fn has_parameter(sql: &str, signs: &[char]) -> bool {
+    pieces(sql).any(|(kind, place)| kind == PieceKind::Code && sql[place].starts_with(signs))
 }
 
 /// Returns whether `$1` is part of a `LIMIT` or an `OFFSET`.

@@ -32,7 +32,7 @@ use crate::{
     ConfigError, SqlFormat,
     sql::{
         BatchRows, KeyPattern, LEARN_PAUSE_FACTOR, LEARN_TIME_MAX, SPELLINGS_AGE_MAX, check_other_statements,
-        define_reads, define_writes, focus_on_part, is_compared_with_expression, with_line_feeds,
+        define_reads, define_writes, focus_on_part, has_parameter, is_compared_with_expression, with_line_feeds,
     },
 };
 
@@ -200,7 +200,7 @@ impl SqliteConfig {
         if self.batch_len_max == 0 {
             return Err(ConfigError::new("batch_len_max", "must be at least 1"));
         }
-        let pattern = KeyPattern::parse(self.key.as_deref())?;
+        let pattern = KeyPattern::parse(self.key.as_deref(), has_parameter(&self.select, &['$', '?', ':', '@']))?;
         let other = [("select_many", &self.select_many), ("upsert", &self.upsert), ("delete", &self.delete)];
         check_other_statements(&pattern, self.format, other.map(|(setting, sql)| (setting, sql.is_some())))?;
         let is_untyped = |place: &usize| is_compared_with_expression(&focus_on_part(&self.select, *place));

@@ -131,7 +131,7 @@ impl SelectStatement {
         };
         let parts = &inspection.parts;
         let canonical = self.pattern.respell(key, |place, value| parts[place].comparison.canonical(value));
-        let is_stored = parts[0].comparison.is_stored_as_spelled(key.as_bytes());
+        let is_stored = parts.first().is_some_and(|part| part.comparison.is_stored_as_spelled(key.as_bytes()));
         canonical.map_or(KeySpelling::Canonical, |canonical| KeySpelling::Alias { canonical, is_stored })
     }
 

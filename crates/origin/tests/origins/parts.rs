@@ -64,6 +64,44 @@ async fn postgres_lists_rows_by_several_parts() {
     assert_eq!(load(&document, "7").await.unwrap().found, json("7"));
 }
 
+#[tokio::test]
+#[ignore = "needs postgres"]
+async fn select_without_a_parameter_has_the_only_key_all() {
+    let (server, database) = (PostgresServer::start(), Database::new(SCHEMA));
+    server.admin().run(SCHEMA);
+    let select = "SELECT count(*) AS \"$1\" FROM jars WHERE label <> '$1 ?' -- $1";
+    let postgres = PostgresOrigin::new(PostgresConfig::new(server.url(), select).format(SqlFormat::Row)).unwrap();
+    let sqlite = SqliteOrigin::open(SqliteConfig::new(&database.url, select).format(SqlFormat::Row)).unwrap();
+    for (name, expected) in [("all", json(r#"{"$1":5}"#)), ("7", Found::Nothing)] {
+        assert_eq!(
+            [postgres.key_spelling(&key(name)), sqlite.key_spelling(&key(name))],
+            [const { KeySpelling::Canonical }; 2]
+        );
+        assert_eq!(load(&postgres, name).await.unwrap().found, expected);
+        assert_eq!(load(&sqlite, name).await.unwrap().found, expected);
+    }
+}
+
+#[tokio::test]
+#[ignore = "needs postgres"]
+async fn part_may_be_an_array_or_a_boolean() {
+    let server = PostgresServer::start();
+    server.admin().run(SCHEMA);
+    let select = "SELECT id FROM jars WHERE id = ANY($1) AND (shelf = 7) = $2 AND label = ANY($3) ORDER BY id";
+    let origin =
+        PostgresOrigin::new(PostgresConfig::new(server.url(), select).key(PATTERN).format(SqlFormat::Rows)).unwrap();
+    for (name, expected) in [
+        (r#"{1, 4,5}:true:{"a:b",c}"#, json(r#"[{"id":1},{"id":4}]"#)),
+        ("{1,4,5}:false:{c}", json(r#"[{"id":5}]"#)),
+        ("{}:true:{c}", json("[]")),
+        ("{04}:true:{c}", Found::Nothing),
+        ("{4}:t:{c}", Found::Nothing),
+        ("4:true:{c}", Found::Nothing),
+    ] {
+        assert_eq!(load(&origin, name).await.unwrap().found, expected, "{name}");
+    }
+}
+
 #[test]
 fn parts_and_lists_allow_only_select() {
     let (postgres, sqlite) = (PostgresConfig::new("host=db", SELECT), SqliteConfig::new("db", SELECT));

@@ -159,7 +159,7 @@ section! {
         /// `"{category}:{page}"`. The parts are `$1`, `$2` and so on in `select`.
         key: Option<String> = formats::KEY_PATTERN, Optional("the whole key is `$1`");
         /// The query that loads a value, such as `SELECT body FROM users WHERE id = $1`.
-        select: String = formats::SQL, Mandatory;
+        select: String = formats::SELECT, Mandatory;
         /// The query that loads a batch. `$1` is a JSON array of keys, and each row must contain a key exactly as
         /// requested and its value, as in
         /// `SELECT asked.value, users.body FROM json_each($1) AS asked JOIN users ON users.id = asked.value`.
@@ -194,7 +194,7 @@ section! {
         /// `"{category}:{page}"`. The parts are `$1`, `$2` and so on in `select`.
         key: Option<String> = formats::KEY_PATTERN, Optional("the whole key is `$1`");
         /// The query that loads a value, such as `SELECT body FROM users WHERE id = $1`.
-        select: String = formats::SQL, Mandatory;
+        select: String = formats::SELECT, Mandatory;
         /// The query that loads a batch. `$1` is an array of keys, and each row must contain a key and its value, as in
         /// `SELECT id, body FROM users WHERE id = ANY($1)`.
         select_many: Option<String> = formats::SQL, Optional("`select` is run for each key");

@@ -28,7 +28,11 @@ use self::{
     backoff::FeedBackoff,
     state::{BEAT_INTERVAL, FeedPhase, FollowerState, REJOIN_TIME},
 };
-pub use self::{counters::FeedCounters, following::FollowingReport, state::FeedState};
+pub use self::{
+    counters::FeedCounters,
+    following::{FollowingReport, previous_release::LOOSE_TAGS_MARKER},
+    state::FeedState,
+};
 use crate::{
     LoadError,
     message::FeedStatus,

@@ -23,7 +23,13 @@ pub(super) enum Indirection {
 impl Entry {
     #[cold]
     pub(super) fn borrowing(key: &[u8], lender: &Self, meta: &Meta) -> Option<Self> {
-        Self::allocate(key, Some(&[]), lender.value_metadata(), Some(Indirection::Borrowed(lender.clone())), meta)
+        Self::allocate(
+            key,
+            Some(&[]),
+            lender.value_metadata(),
+            Some(Indirection::Borrowed(lender.clone())),
+            (meta, false),
+        )
     }
 
     /// Allocates an entry for `value`, which `dictionary` has compressed to `bytes`.
@@ -37,7 +43,7 @@ impl Entry {
         let metadata = if common == value.metadata() { common } else { value.metadata() };
         let plain_len = value.len().try_into().ok()?;
         let indirection = Indirection::Compressed { dictionary: dictionary.clone(), plain_len };
-        Self::allocate(key, Some(bytes), metadata, Some(indirection), meta)
+        Self::allocate(key, Some(bytes), metadata, Some(indirection), (meta, false))
     }
 
     /// Returns an entry whose value a reader may keep, and whose key may differ. For a tree that is a new one, which
@@ -49,7 +55,7 @@ impl Entry {
             Some(Indirection::Borrowed(lender)) => Some(lender.clone()),
             Some(Indirection::Compressed { dictionary, plain_len }) => {
                 dictionary.decompress(self.value(), *plain_len as usize, |bytes| {
-                    Self::allocate(&[], Some(bytes), self.value_metadata(), None, &self.meta())
+                    Self::allocate(&[], Some(bytes), self.value_metadata(), None, (&self.meta(), false))
                 })
             }
             None => {

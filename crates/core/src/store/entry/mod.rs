@@ -210,7 +210,13 @@ impl Entry {
         {
             return Self::borrowing(key, lender, meta);
         }
-        Self::allocate(key, bytes, value.and_then(Value::metadata), None, meta)
+        Self::allocate(key, bytes, value.and_then(Value::metadata), None, (meta, false))
+    }
+
+    /// Like [`new`](Self::new), for a key from which many tags follow.
+    #[cold]
+    pub(super) fn with_tag_check(key: &[u8], value: Option<&Value>, meta: &Meta) -> Option<Self> {
+        Self::allocate(key, value.map(Value::plain_bytes), value.and_then(Value::metadata), None, (meta, true))
     }
 
     /// Without `value`, the entry caches "not found".
@@ -220,7 +226,7 @@ impl Entry {
         value: Option<&[u8]>,
         value_metadata: Option<&Arc<ValueMetadata>>,
         indirection: Option<Indirection>,
-        meta: &Meta,
+        (meta, needs_tag_check): (&Meta, bool),
     ) -> Option<Self> {
         let bytes = value.unwrap_or_default();
         let value_len = i32::try_from(bytes.len()).ok()?.cast_unsigned();
@@ -233,7 +239,7 @@ impl Entry {
         let load_start_delta = version_time
             .checked_sub(meta.load_start.to_bits())
             .and_then(|delta| u32::try_from(delta).ok())
-            .filter(|_| tag_count <= TAGS_MAX);
+            .filter(|_| tag_count <= TAGS_MAX && !needs_tag_check);
         let flag = |condition, flag| if condition { flag } else { 0 };
         let header = EntryHeader {
             refs: AtomicU32::new(ONE_REF),

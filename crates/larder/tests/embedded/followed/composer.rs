@@ -8,7 +8,7 @@ use std::{mem, ops::RangeInclusive};
 use fastrand::Rng;
 
 use super::{
-    query::{Query, Workload},
+    query::{ARRAYS, NUMBERS, Query, SECOND_NUMBERS, TEXTS, Workload},
     schema::TABLES,
 };
 
@@ -36,6 +36,14 @@ pub(super) fn compose(rng: &mut Rng) -> Workload {
 enum Kind {
     Integer,
     Text,
+    /// Only a part of the key can be an array. It is compared with integers.
+    Array,
+}
+
+impl Kind {
+    const fn constant(self) -> &'static str {
+        if matches!(self, Self::Text) { "'k2'" } else { "2" }
+    }
 }
 
 /// How a query grows at its start. An even mix would seldom leave a subquery directly on a partitioned table.
@@ -98,14 +106,20 @@ impl<'rng> Composer<'rng> {
 
     /// Returns `None` if the query happens to leave a part of the key out.
     fn query(mut self) -> Option<Query> {
-        let part_count = self.pick(&[1, 1, 1, 2]);
-        let parts = Vec::from_iter((0..part_count).map(|_| self.kind()));
+        let part_count = self.pick(&[0, 1, 1, 1, 1, 1, 1, 2, 2, 2]);
+        let parts = Vec::from_iter((0..part_count).map(|_| if self.chance(12) { Kind::Array } else { self.kind() }));
+        let values = parts.iter().zip([NUMBERS, SECOND_NUMBERS]).map(|(kind, numbers)| match kind {
+            Kind::Integer => numbers,
+            Kind::Text => TEXTS,
+            Kind::Array => ARRAYS,
+        });
+        let values = values.collect();
         let relation = self.relation(&Scope { parts, ..Scope::default() });
         let has_all_parts = (1..=part_count).all(|number| relation.contains(&format!("${number}")));
         // Most queries leave some columns unused. A long text would only cost time.
         let outputs = self.pick(&["id, g, r, v, left(t, 2)", "id, v", "g, r, v", "v, left(t, 2)"]);
         let select = format!("SELECT {outputs} FROM ({relation}) result");
-        has_all_parts.then(|| Query { select, views: self.views.concat() })
+        has_all_parts.then(|| Query { select, views: self.views.concat(), parts: values })
     }
 
     fn relation(&mut self, scope: &Scope) -> String {
@@ -232,7 +246,7 @@ impl<'rng> Composer<'rng> {
         }
         for (kind, number) in scope.parts.iter().zip(1..) {
             if self.chance(key_percent) {
-                conditions.push(format!("{} = ${number}", self.column(*kind, &scope.own)));
+                conditions.push(self.key_condition(*kind, number, &scope));
             }
         }
         if self.grows(subquery_percent) {
@@ -308,20 +322,46 @@ impl<'rng> Composer<'rng> {
         Clause { sql: format!("{source} {alias}"), scope: scope.with_own(vec![alias]) }
     }
 
+    /// Returns a condition with a part of the key. Some have an arm that is true for every key.
+    fn key_condition(&mut self, kind: Kind, number: u8, scope: &Scope) -> String {
+        let [column, other] = [(); 2].map(|()| self.column(kind, &scope.own));
+        if kind == Kind::Array {
+            let is_empty = self.pick(&[String::new(), format!("cardinality(${number}::int[]) = 0 OR ")]);
+            return format!("({is_empty}{column} = ANY(${number}::int[]))");
+        }
+        let part = format!("${number}::{}", if kind == Kind::Text { "text" } else { "int" });
+        let (constant, second) = (kind.constant(), self.part(kind, scope).unwrap_or_default());
+        match self.rng.u8(..20) {
+            0..8 if kind == Kind::Text => format!("{0}({column}) = {0}({part})", self.pick(&["lower", "upper"])),
+            8 => format!("({column} = {part} OR {other} = {part})"),
+            9 => format!("({column} = {part} OR {})", self.condition(scope)),
+            10 => format!("{column} IN ({part}, {second})"),
+            11 => format!("({part} = {constant} OR {column} = {part})"),
+            12 => format!("({part} IS NULL OR {column} = {part})"),
+            13 => format!("CASE WHEN {part} <> {constant} THEN {column} = {part} ELSE true END"),
+            14 => format!(
+                "CASE WHEN {other} <> {constant} THEN {column} = {part} ELSE {} END",
+                self.pick(&["true", "false"])
+            ),
+            _ => format!("{column} = ${number}"),
+        }
+    }
+
     fn condition(&mut self, scope: &Scope) -> String {
         if self.grows(30) {
             return self.subquery_condition(scope);
         }
         let kind = self.kind();
         let column = self.column(kind, &scope.own);
-        let value = self.part(kind, scope).unwrap_or_else(|| "'2'".to_owned());
-        match self.rng.u8(..10) {
+        let value = self.part(kind, scope).filter(|_| self.chance(70)).unwrap_or_else(|| kind.constant().to_owned());
+        match self.rng.u8(..11) {
             0 => format!("{column} IS NULL"),
             1 => format!("{column} IS NOT DISTINCT FROM {value}"),
-            2 => format!("{column} IN ({value}, '1')"),
+            2 => format!("{column} IN ({value}, {})", kind.constant()),
             3 => format!("{column} > {value}"),
             4 => format!("({} OR {})", self.condition(scope), self.condition(scope)),
             5 => format!("NOT ({})", self.condition(scope)),
+            7 => format!("{column} <> {value}"),
             6 => self.equality(&scope.own, &scope.own),
             _ => format!("{column} = {value}"),
         }
@@ -330,11 +370,14 @@ impl<'rng> Composer<'rng> {
     fn subquery_condition(&mut self, scope: &Scope) -> String {
         let column = self.column(Kind::Integer, &scope.own);
         if self.chance(30) {
-            let operator = self.pick(&["=", "<=", ">="]);
+            let operator = self.pick(&["=", "=", "=", "<=", ">="]);
             return format!("{column} {operator} {}", self.scalar_subquery(scope));
         }
         let rows = self.subquery_rows(scope);
         let output = self.column(Kind::Integer, &rows.scope.own);
+        if self.chance(10) {
+            return format!("{column} = ANY(ARRAY(SELECT {output} {}))", rows.sql);
+        }
         let test = if self.rng.bool() {
             self.pick(&["EXISTS", "NOT EXISTS"]).to_owned()
         } else {
@@ -345,9 +388,10 @@ impl<'rng> Composer<'rng> {
 
     fn scalar_subquery(&mut self, scope: &Scope) -> String {
         let Clause { sql, scope } = self.subquery_rows(scope);
-        match self.rng.u8(..4) {
-            0 => format!("(SELECT {} {sql} ORDER BY 1 LIMIT 1)", self.column(Kind::Integer, &scope.own)),
-            1 => format!("(EXISTS (SELECT {sql}))::int"),
+        match self.rng.u8(..6) {
+            2 => format!("(2 IN (SELECT {} {sql}))::int", self.column(Kind::Integer, &scope.own)),
+            0 | 3 => format!("(SELECT {} {sql} ORDER BY 1 LIMIT 1)", self.column(Kind::Integer, &scope.own)),
+            1 => format!("(EXISTS (SELECT * {sql}))::int"),
             _ => format!("(SELECT {} {sql})", self.aggregate(&scope)),
         }
     }
@@ -371,7 +415,7 @@ impl<'rng> Composer<'rng> {
 
     fn column(&mut self, kind: Kind, aliases: &[String]) -> String {
         let name = match kind {
-            Kind::Integer => self.pick(&INTEGERS),
+            Kind::Integer | Kind::Array => self.pick(&INTEGERS),
             Kind::Text => "t",
         };
         format!("{}.{name}", self.pick(aliases))

@@ -2,8 +2,13 @@
 
 use larder::origin::{PostgresConfig, PostgresOrigin, SqlFormat};
 
-/// The parts of the keys that are read. A query with one part ignores the second.
-const KEYS: [[u8; 2]; 3] = [[1, 1], [2, 1], [3, 2]];
+/// The values that a part has in the three keys that are read.
+pub(super) type PartValues = [&'static str; 3];
+
+pub(super) const NUMBERS: PartValues = ["1", "2", "3"];
+pub(super) const SECOND_NUMBERS: PartValues = ["1", "1", "2"];
+pub(super) const TEXTS: PartValues = ["k1", "K1", "k2"];
+pub(super) const ARRAYS: PartValues = ["{1}", "{2, 3}", "{}"];
 
 pub(super) struct Workload {
     /// Adds to the common schema.
@@ -18,26 +23,27 @@ pub(super) struct Workload {
 }
 
 pub(super) struct Query {
-    /// Has the parameter `$1`, and may have `$2`. Its rows are deterministic, except for their order.
+    /// Its rows are deterministic, except for their order.
     pub(super) select: String,
     /// The statements that create its views.
     pub(super) views: String,
+    /// One for each parameter.
+    pub(super) parts: Vec<PartValues>,
 }
 
 impl Query {
     pub(super) fn origin(&self, url: &str) -> PostgresOrigin {
-        let pattern = ["{first}", "{second}"][..self.part_count()].join(":");
-        let config = PostgresConfig::new(url, &*self.select).key(pattern).format(SqlFormat::Rows);
-        PostgresOrigin::new(config.follow(true)).unwrap()
+        let config = PostgresConfig::new(url, &*self.select).format(SqlFormat::Rows).follow(true);
+        let pattern = ["{first}", "{second}"][..self.parts.len()].join(":");
+        PostgresOrigin::new(if self.parts.is_empty() { config } else { config.key(pattern) }).unwrap()
     }
 
-    /// Returns the parts of each key.
-    pub(super) fn keys(&self) -> Vec<Vec<String>> {
-        let parts_of = |key: &[u8; 2]| key[..self.part_count()].iter().map(u8::to_string).collect();
-        KEYS.iter().map(parts_of).collect()
-    }
-
-    fn part_count(&self) -> usize {
-        if self.select.contains("$2") { 2 } else { 1 }
+    /// Returns each key with its arguments in SQL.
+    pub(super) fn keys(&self) -> Vec<(String, String)> {
+        if self.parts.is_empty() {
+            return vec![("all".to_owned(), String::new())];
+        }
+        let parts = (0..3).map(|key| Vec::from_iter(self.parts.iter().map(|values| values[key])));
+        parts.map(|parts| (parts.join(":"), format!("('{}')", parts.join("', '")))).collect()
     }
 }

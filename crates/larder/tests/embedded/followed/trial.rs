@@ -11,7 +11,7 @@ use tokio::{task::yield_now, time::timeout};
 use tokio_postgres::{Client, NoTls, SimpleQueryMessage};
 
 use super::{
-    query::{Query, Workload},
+    query::{NUMBERS, Query, Workload},
     schema::{Identity, SCHEMA, vary_planner},
     writer::{Target, Writer, fill},
 };
@@ -130,13 +130,18 @@ impl<'workload> Trial<'workload> {
         let FollowedQuery { query, name, groups } = followed;
         let group = groups.last().unwrap();
         let mut hits = Vec::new();
-        for (parts, expected) in query.keys().iter().zip(followed.read_directly(&self.direct).await) {
-            let key = parts.join(":");
-            let answer = group.core().get(&key, TEST_TIMEOUT).await.expect(&query.select);
+        for (place, ((key, _), before)) in
+            query.keys().iter().zip(followed.read_directly(&self.direct).await).enumerate()
+        {
+            let answer = group.core().get(key, TEST_TIMEOUT).await.expect(&query.select);
             hits.push(answer.is_cluster_hit());
+            // A result that the clock has changed during the get has no single right value.
+            if query.select.contains("now()") && followed.read_directly(&self.direct).await[place] != before {
+                continue;
+            }
             assert_eq!(
                 sorted_rows(&answer.value.unwrap()),
-                expected,
+                before,
                 "the key {key} of {name} is wrong:\n{}{}\n\n{}\nThe writers have run {:#?}",
                 query.views,
                 query.select,
@@ -166,7 +171,7 @@ impl FollowedQuery<'_> {
 
     /// Returns the rows of each key.
     async fn read_directly(&self, direct: &Client) -> Vec<Vec<String>> {
-        let execute = |parts: &Vec<String>| format!("EXECUTE {} ('{}');", self.name, parts.join("', '"));
+        let execute = |(_, arguments): &(String, String)| format!("EXECUTE {} {arguments};", self.name);
         let statements = String::from_iter(self.query.keys().iter().map(execute));
         let messages = direct.simple_query(&statements).await.expect(&self.query.select);
         let results = messages.iter().filter_map(|message| match message {
@@ -191,7 +196,8 @@ async fn set_up(server: &PostgresServer, url: &str, workload: &Workload, identit
 
     // The set-up would make every query need a second analysis, so one query stands in for all.
     let scans = workload.tables.iter().map(|table| format!("SELECT v FROM {table} WHERE id = $1"));
-    let all_tables = Query { select: Vec::from_iter(scans).join(" UNION ALL "), views: String::new() };
+    let all_tables =
+        Query { select: Vec::from_iter(scans).join(" UNION ALL "), views: String::new(), parts: vec![NUMBERS] };
     let explanation = all_tables.origin(url).explain().await.unwrap();
     admin.run(&Explanation::setup_sql([&explanation]));
     admin.run(&identity.statements());
@@ -207,8 +213,8 @@ async fn keep_reading(followed: &[FollowedQuery<'_>], mut rng: Rng) {
     loop {
         let FollowedQuery { query, groups, .. } = rng.choice(followed).unwrap();
         let group = rng.choice(groups).unwrap();
-        let parts = rng.choice(query.keys()).unwrap();
-        group.core().get(&parts.join(":"), TEST_TIMEOUT).await.expect(&query.select);
+        let (key, _) = rng.choice(query.keys()).unwrap();
+        group.core().get(&key, TEST_TIMEOUT).await.expect(&query.select);
         // A hit is ready at once.
         yield_now().await;
     }

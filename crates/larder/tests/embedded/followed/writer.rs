@@ -137,11 +137,10 @@ fn number(rng: &mut Rng) -> String {
 
 /// Some tables store the long text outside its row, so that updates don't send it.
 fn text(rng: &mut Rng) -> String {
-    let digit = rng.u8(1..=3);
+    let digit = rng.u8(1..=2);
     match rng.u8(..12) {
         0 => format!("repeat('{digit}', 3000)"),
-        1 => format!("'k{digit}'"),
-        2 => format!("'K{digit}'"),
-        _ => format!("'{digit}'"),
+        1..5 => format!("'K{digit}'"),
+        _ => format!("'k{digit}'"),
     }
 }

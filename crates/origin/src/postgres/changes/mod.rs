@@ -114,7 +114,7 @@ impl PostgresChanges {
             ca_file: config.ca_file.clone(),
             channel,
             select: config.sql.select.clone(),
-            pattern: KeyPattern::parse(config.key.as_deref())?,
+            pattern: config.parse_key()?,
             lost_triggers: LostTriggers::default(),
             stray_tag: Arc::default(),
         })

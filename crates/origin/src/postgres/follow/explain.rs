@@ -7,11 +7,11 @@ use postgres_protocol::escape::escape_identifier;
 
 use super::{
     analysis::{AnalysedQuery, FULL_IDENTITY_RISKS, OldRowsUse, Table},
-    rules::Rule,
+    rules::{Binding, BoundTo, NarrowingObstacle, Rule},
     server::ServerState,
     setup::setup_sql,
 };
-use crate::sql::KeyPattern;
+use crate::sql::{KeyPattern, replace_parameters};
 
 /// How a query is followed. Its `Display` says what a change to each table invalidates, and what is missing.
 #[derive(Clone, Debug)]
@@ -30,7 +30,17 @@ impl Explanation {
         let mut lines = Vec::new();
         for table in query.tables.values() {
             lines.push(describe_scopes(table, query, pattern));
-            lines.extend(describe_old_rows(table, query).into_iter().map(|line| format!("  {line}")));
+            let rules = query.rules_of(table.shape.oid);
+            let obstacles = BTreeSet::from_iter(rules.iter().filter_map(|rule| rule.obstacle.as_ref()));
+            let causes =
+                obstacles.into_iter().filter(|_| pattern.len() > 0).map(|it| describe_obstacle(it, query, pattern));
+            lines.extend(causes.chain(describe_old_rows(table, query)).map(|line| format!("  {line}")));
+        }
+        for (relation, column) in query.lifetime.iter().flat_map(|lifetime| &lifetime.columns) {
+            let (relation, column) = (Excerpt(relation), Excerpt(column));
+            lines.push(format!(
+                "A value expires when the clock passes {column} in a row of {relation} that can affect its key."
+            ));
         }
         lines.extend(missing_indexes(query).iter().map(|index| format!("A lookup lacks an index on {index}.")));
         for table in query.secured.keys().map(Excerpt) {
@@ -76,25 +86,68 @@ impl fmt::Display for Explanation {
 }
 
 fn describe_scopes(table: &Table, query: &AnalysedQuery, pattern: &KeyPattern) -> String {
-    let scopes = query.rules_of(table.shape.oid).iter().map(|rule| describe_rule(rule, query, pattern));
-    let scopes = scopes.collect::<Option<BTreeSet<_>>>();
-    let scopes = scopes.map_or_else(|| "the whole group".to_owned(), |it| Vec::from_iter(it).join(", and also "));
-    format!("A change to {} invalidates {scopes}.", Excerpt(&table.shape.name))
+    let rules = query.rules_of(table.shape.oid);
+    let widest = rules.iter().find(|rule| rule.obstacle.is_some() && rule.tests.is_empty());
+    let shown = widest.map_or(rules, std::slice::from_ref);
+    let scopes = BTreeSet::from_iter(shown.iter().map(|rule| describe_rule(rule, query, pattern)));
+    format!("A change to {} invalidates {}.", Excerpt(&table.shape.name), Vec::from_iter(scopes).join(", and also "))
 }
 
-/// Returns `None` if the rule invalidates the whole group.
-fn describe_rule(rule: &Rule, query: &AnalysedQuery, pattern: &KeyPattern) -> Option<String> {
-    let name = |part: &usize| format!("{{{}}}", pattern.name(*part));
+fn describe_rule(rule: &Rule, query: &AnalysedQuery, pattern: &KeyPattern) -> String {
+    let name = |part: usize, binding: &Binding| {
+        format!("{{{}}} {}", pattern.name(part), if binding.is_element { "contains a value that is" } else { "is" })
+    };
+    let spelling = |binding: &Binding| if binding.is_loose { " in any spelling" } else { "" };
+    let describe = |part: usize, binding: &Binding, column: String| match &binding.source {
+        BoundTo::Column(_) => format!("{} {column}{}", name(part, binding), spelling(binding)),
+        BoundTo::Constant(text) => format!("{} '{}'", name(part, binding), Excerpt(text)),
+    };
+    let own = |binding: &Binding| format!("its {}", Excerpt(binding.column().map_or("", String::as_str)));
     let mut conditions =
-        Vec::from_iter(rule.bound.iter().map(|(part, column)| format!("{} is its {}", name(part), Excerpt(column))));
+        Vec::from_iter(rule.bound.iter().map(|(part, binding)| describe(*part, binding, own(binding))));
     if let Some(lookup) = &rule.lookup {
         let tables = lookup.steps.iter().filter_map(|(oid, _)| query.tables.get(oid));
         let tables = Excerpt(Vec::from_iter(tables.map(|table| table.shape.name.as_str())).join(" and "));
-        let column = Excerpt(&lookup.column);
-        let found = lookup.parts.iter().filter(|part| !rule.bound.contains_key(part));
-        conditions.extend(found.map(|part| format!("{} is found in {tables} by its {column}", name(part))));
+        let found = format!("found in {tables} by its {}", Excerpt(&lookup.column));
+        let further = lookup.bound.iter().filter(|(part, _)| !rule.bound.contains_key(part));
+        conditions.extend(further.map(|(part, binding)| describe(*part, binding, found.clone())));
     }
-    (!conditions.is_empty()).then(|| format!("the keys whose {}", conditions.join(", and whose ")))
+    let keys = match (&conditions[..], pattern.len()) {
+        ([], 0) => "the only key".to_owned(),
+        ([], _) => "the whole group".to_owned(),
+        _ => format!("the keys whose {}", conditions.join(", and whose ")),
+    };
+    let tests = Vec::from_iter(rule.tests.iter().map(|test| Excerpt(test.to_sql(&test.column)).to_string()));
+    if tests.is_empty() { keys } else { format!("{keys} if the row has or had {}", tests.join(" and ")) }
+}
+
+/// Says which part of the query makes a change invalidate the whole group.
+fn describe_obstacle(obstacle: &NarrowingObstacle, query: &AnalysedQuery, pattern: &KeyPattern) -> String {
+    let cause = match obstacle {
+        NarrowingObstacle::Condition(text) => {
+            let part = |number: usize| (1..=pattern.len()).contains(&number).then(|| pattern.name(number - 1));
+            let text = replace_parameters(text, |number| format!("{{{}}}", part(number).unwrap_or_default()));
+            format!("not every way to meet {} is an equality with a part of the key", Excerpt(text))
+        }
+        NarrowingObstacle::Node(kind) if kind.contains("Append") => {
+            "it is joined as a partition or as a branch of a union".into()
+        }
+        NarrowingObstacle::Node(kind) => {
+            format!("its rows affect each other in the plan's step {kind} before they are joined")
+        }
+        NarrowingObstacle::OuterJoin => "an outer join or a NOT EXISTS keeps its rows even without a partner".into(),
+        NarrowingObstacle::Partner(oid) => match query.tables.get(oid).map(|table| &table.shape) {
+            Some(shape) if !shape.is_readable => {
+                format!("Larder may not read all rows of {} for a lookup", Excerpt(&shape.name))
+            }
+            shape => format!(
+                "it is joined with {}, whose rows don't lead to a key",
+                Excerpt(shape.map_or("a table", |it| &it.name))
+            ),
+        },
+        NarrowingObstacle::NoCondition => "no equality that Larder can use ties its rows to a part of the key".into(),
+    };
+    format!("All keys count because {cause}.")
 }
 
 /// Says which updates count, and what the table's replica identity costs.

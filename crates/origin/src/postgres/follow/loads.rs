@@ -4,13 +4,17 @@
 //! plans in which a name means the former table, or in which the former result of a function is a constant. Only the
 //! listeners see such an event, but each one empties the group, and so every node learns when to doubt its connections.
 
-use std::sync::atomic::Ordering::Relaxed;
+use std::sync::{Arc, atomic::Ordering::Relaxed};
 
 use parking_lot::Mutex;
 use tokio::time::Instant;
 use tokio_postgres::Error;
 
-use super::server::{IS_READ_ONLY, session_id};
+use super::{
+    analysis::{AnalysedQuery, Analyser},
+    lifetimes::LifetimeSource,
+    server::{IS_READ_ONLY, READS_CLOCK, session_id},
+};
 use crate::postgres::{
     column_type::ColumnType,
     key_type::KeyType,
@@ -22,12 +26,28 @@ use crate::postgres::{
 pub(super) struct LoadGuard {
     pool: PostgresPool,
     state: Mutex<GuardState>,
+    lifetimes: LifetimeSource,
+}
+
+/// What a load must keep to, so that its value may be cached.
+pub(in crate::postgres) struct LoadTerms {
+    followed_id: u64,
+    /// The ID that its connection must have, if that is known.
+    session: Option<u64>,
+    timed_query: Option<Arc<AnalysedQuery>>,
+}
+
+impl LoadTerms {
+    /// Returns the statement that limits the value's lifetime, if the query reads the clock.
+    pub(in crate::postgres) fn lifetime_sql(&self) -> Option<&str> {
+        Some(&self.timed_query.as_ref()?.lifetime.as_ref()?.sql)
+    }
 }
 
 #[derive(Clone, Copy, Default)]
 struct GuardState {
-    /// The [session](session_id) for which the query is followed, or zero before it has been.
-    followed_session: u64,
+    /// The [ID](super::analysis::Analysis::followed_id) under which the query is followed, or zero before it has been.
+    followed_id: u64,
     /// Rises whenever the group is emptied.
     generation: u64,
     /// When one of those two last changed.
@@ -35,14 +55,15 @@ struct GuardState {
 }
 
 impl LoadGuard {
-    pub(super) fn new(pool: PostgresPool) -> Self {
-        Self { pool, state: Mutex::default() }
+    pub(super) fn new(analyser: &Arc<Analyser>) -> Self {
+        Self { pool: analyser.pool.clone(), state: Mutex::default(), lifetimes: LifetimeSource::new(analyser.clone()) }
     }
 
-    pub(super) fn follow_session(&self, session: u64) {
+    pub(super) fn follow(&self, id: u64) {
         let mut state = self.state.lock();
-        if state.followed_session != session {
-            state.followed_session = session;
+        if state.followed_id != id {
+            state.followed_id = id;
+            self.lifetimes.look_for(Some(id).filter(|id| id & READS_CLOCK != 0));
             state.doubted_at = Some(Instant::now());
         }
     }
@@ -55,13 +76,22 @@ impl LoadGuard {
         }
     }
 
+    pub(super) async fn terms(&self) -> LoadTerms {
+        let followed_id = self.state.lock().followed_id;
+        if followed_id & READS_CLOCK == 0 {
+            return LoadTerms { followed_id, session: Some(followed_id).filter(|id| *id != 0), timed_query: None };
+        }
+        let (session, query) = self.lifetimes.get(followed_id).await.map(|it| (it.session, it.query.ok())).unzip();
+        LoadTerms { followed_id, session, timed_query: query.flatten() }
+    }
+
     /// Returns a connection for a load. One that is in doubt is checked first, and replaced if it fails.
-    pub(super) async fn acquire(&self) -> Result<PooledConnection, ConnectError> {
+    pub(super) async fn acquire(&self, terms: &LoadTerms) -> Result<PooledConnection, ConnectError> {
         let mut connection = self.pool.acquire(Purpose::Load).await?;
         let doubted_at = self.state.lock().doubted_at;
         let Some(doubted_at) = doubted_at.filter(|time| connection.opened_at() <= *time) else { return Ok(connection) };
         let is_sound = refresh(&connection, doubted_at).await.unwrap_or(false);
-        if is_sound && self.is_followed_at(&connection).await && retype(&mut connection, doubted_at).await {
+        if is_sound && fits(&connection, terms).await && retype(&mut connection, doubted_at).await {
             return Ok(connection);
         }
         self.pool.retire_connections_from_before(doubted_at);
@@ -69,17 +99,20 @@ impl LoadGuard {
         self.pool.acquire(Purpose::Load).await
     }
 
-    /// Returns `false` if a connection has another server or other settings than are followed, as just after a move.
-    pub(super) async fn is_followed_at(&self, connection: &PooledConnection) -> bool {
-        let followed = self.state.lock().followed_session;
-        if followed == 0 || connection.session_id().load(Relaxed) == followed {
-            return true;
-        }
-        // Behind a pooler, the same connection may lead to another server by now.
-        let Ok(id) = session_id(connection.client()).await else { return false };
-        connection.session_id().store(id, Relaxed);
-        id == followed
+    /// Returns whether a value that was loaded on these terms may be cached.
+    pub(super) async fn allows_caching(&self, connection: &PooledConnection, terms: &LoadTerms) -> bool {
+        let lacks_lifetime = terms.followed_id & READS_CLOCK != 0 && terms.timed_query.is_none();
+        !lacks_lifetime && fits(connection, terms).await && self.state.lock().followed_id == terms.followed_id
     }
+}
+
+/// Returns `false` if a connection has another server or other settings than are followed, as just after a move.
+async fn fits(connection: &PooledConnection, terms: &LoadTerms) -> bool {
+    let Some(followed) = terms.session.filter(|id| *id != connection.session_id().load(Relaxed)) else { return true };
+    // Behind a pooler, the same connection may lead to another server by now.
+    let Ok(id) = session_id(connection.client()).await else { return false };
+    connection.session_id().store(id, Relaxed);
+    id == followed
 }
 
 /// Discards the plans from before `doubted_at`. Returns `false` if the server has become read-only.

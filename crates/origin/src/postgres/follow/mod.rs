@@ -5,9 +5,11 @@
 //! | `analysis/` | asks the server what a query reads, and whether that can be followed |
 //! | `rules/` | derives from the query's plan which keys a changed row can affect, without a server |
 //! | `stream/` | reads the changes of a database, and applies the rules of each of its queries |
+//! | `tags.rs` | names the tags of keys, and the one that a change raises |
 //! | `server.rs` | opens direct connections, and checks that the server allows all this |
 //! | `probe.rs` | notices that a URL has come to lead to another server |
 //! | `loads.rs` | keeps loads on the server, and on the schema, that are followed |
+//! | `lifetimes.rs` | gets them the statement that limits a value if the query reads the clock |
 //! | `error.rs` | says why a query is not followed |
 //! | `explain.rs` | describes the rules |
 //! | `setup.rs` | writes the statements that publish the tables |
@@ -17,12 +19,14 @@
 mod analysis;
 mod error;
 mod explain;
+mod lifetimes;
 mod loads;
 mod probe;
 mod rules;
 mod server;
 mod setup;
 mod stream;
+mod tags;
 
 use std::sync::Arc;
 
@@ -40,6 +44,7 @@ use self::{
     probe::MoveWatch,
     stream::DatabaseFeed,
 };
+pub(super) use self::{loads::LoadTerms, tags::QueryTags};
 use super::{
     pool::{ConnectError, PooledConnection, PostgresPool},
     servers::{self, Endpoint},
@@ -72,7 +77,7 @@ impl QueryFollower {
         let analyser = Analyser::new(endpoint.servers(), pool.clone(), select.into(), feed.analysis_turns.clone());
         let analyser = Arc::new(analyser);
         let moves = Arc::new(MoveWatch { analyser: analyser.clone(), of_loads, of_stream });
-        Self { analyser, feed, database, moves, loads: LoadGuard::new(pool.clone()) }
+        Self { loads: LoadGuard::new(&analyser), analyser, feed, database, moves }
     }
 
     /// Fails if the query is known to be one that can't be followed.
@@ -90,13 +95,14 @@ impl QueryFollower {
     }
 
     /// Returns a connection for a load.
-    pub(super) async fn acquire(&self) -> Result<PooledConnection, ConnectError> {
-        self.loads.acquire().await
+    pub(super) async fn acquire(&self) -> Result<(PooledConnection, LoadTerms), ConnectError> {
+        let terms = self.loads.terms().await;
+        Ok((self.loads.acquire(&terms).await?, terms))
     }
 
     /// Returns whether a value that was loaded on this connection may be cached.
-    pub(super) async fn is_followed_at(&self, connection: &PooledConnection) -> bool {
-        self.loads.is_followed_at(connection).await
+    pub(super) async fn allows_caching(&self, connection: &PooledConnection, terms: &LoadTerms) -> bool {
+        self.loads.allows_caching(connection, terms).await
     }
 }
 
@@ -112,7 +118,7 @@ impl QueryFeed for QueryFollower {
     fn subscribe(&self, sink: FeedSink) -> BoxFuture<'_, Result<QuerySubscription, LoadError>> {
         Box::pin(async {
             let analysis = self.analyser.analyse(ANALYSIS_TIME_MAX).await?;
-            let (session, server) = (analysis.session, analysis.server.id);
+            let (id, session, server) = (analysis.followed_id(), analysis.session, analysis.server.id);
             self.moves.check(server).await?;
             let (stream, end) = self.feed.subscribe(self.analyser.clone(), analysis, sink).await?;
             let moved = self.moves.clone().wait_for_move(server, session);
@@ -122,7 +128,7 @@ impl QueryFeed for QueryFollower {
                     error = moved => error.into(),
                 }
             };
-            Ok(QuerySubscription { server: session, stream, end: Box::pin(end) })
+            Ok(QuerySubscription { server: id, stream, end: Box::pin(end) })
         })
     }
 
@@ -131,7 +137,7 @@ impl QueryFeed for QueryFollower {
     }
 
     fn cache_only_from(&self, server: u64) {
-        self.loads.follow_session(server);
+        self.loads.follow(server);
     }
 
     fn begin_load(&self, generation: u64) {

@@ -30,6 +30,9 @@ pub(super) const SERVER_ID: &str =
 pub(super) const SESSION_HASH: &str = "SELECT hashtextextended(string_agg(current_setting(name), ' ' ORDER BY name), 0)
     FROM unnest('{search_path, TimeZone, DateStyle, IntervalStyle, default_text_search_config}'::text[]) AS name";
 
+/// This bit is clear in the ID of a session, and set in that under which a query is followed that reads the clock.
+pub(super) const READS_CLOCK: u64 = 1;
+
 /// Whether the server or the database has been made read-only, as a primary is when a standby replaces it. It does not
 /// count if only Larder's role or URL asks for that.
 pub(super) const IS_READ_ONLY: &str = "
@@ -132,7 +135,7 @@ pub(super) async fn server_id(client: &Client) -> Result<u64, Error> {
 /// Two connections with the same ID give the same results for a query.
 pub(super) async fn session_id(client: &Client) -> Result<u64, Error> {
     let row = client.query_typed_one(&format!("SELECT ({SERVER_ID}) # ({SESSION_HASH})"), &[]).await?;
-    row.try_get(0).map(i64::cast_unsigned)
+    Ok(row.try_get::<_, i64>(0)?.cast_unsigned() & !READS_CLOCK)
 }
 
 /// Checks the settings that can change while the server runs.

@@ -5,6 +5,7 @@
 //! whole, because nothing records which of those a function uses, or which a name would find.
 
 mod connection;
+mod scopes;
 mod tree;
 
 use std::collections::BTreeSet;
@@ -13,6 +14,7 @@ use tokio_postgres::{Client, Error, Statement, types::Type};
 
 pub(super) use self::{
     connection::{FeedConnection, NoticeInbox},
+    scopes::TreePlace,
     tree::{FIRST_USER_OID, QueryTree, TreeNode},
 };
 

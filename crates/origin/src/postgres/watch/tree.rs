@@ -27,9 +27,14 @@ pub(in crate::postgres) struct TreeNode {
     /// The numbers in each field.
     fields: BTreeMap<String, Vec<u32>>,
     /// The quoted strings in its fields. Those of an alias are the names of its columns.
-    strings: Vec<String>,
+    pub(super) strings: Vec<String>,
+    /// The name of an alias, of a CTE, or of the CTE that a range entry scans.
+    pub(super) name: String,
+    /// The value of a constant.
+    pub(in crate::postgres) bytes: Vec<u8>,
     /// The places of the nodes in each field.
-    children: BTreeMap<String, Vec<usize>>,
+    pub(super) children: BTreeMap<String, Vec<usize>>,
+    pub(super) parent: Option<(usize, String)>,
 }
 
 impl TreeNode {
@@ -41,9 +46,9 @@ impl TreeNode {
         self.fields.get(field).map_or(&[], Vec::as_slice)
     }
 
-    /// Returns whether this is the constant `false` or NULL. A value is printed as its length and then its bytes.
+    /// Returns whether this is the constant `false` or NULL.
     fn is_false(&self) -> bool {
-        self.kind == "CONST" && self.numbers("constvalue").iter().skip(1).all(|byte| *byte == 0)
+        self.kind == "CONST" && self.bytes.iter().all(|byte| *byte == 0)
     }
 }
 
@@ -58,7 +63,7 @@ pub(in crate::postgres) struct QueryTree {
 
 impl QueryTree {
     pub(in crate::postgres) fn parse(text: &str) -> Self {
-        let (mut nodes, mut open) = (Vec::new(), Vec::<(TreeNode, String)>::new());
+        let (mut nodes, mut open) = (Vec::<TreeNode>::new(), Vec::<(TreeNode, String)>::new());
         let mut tokens = tokenize(text);
         while let Some(token) = tokens.next() {
             match (token, open.last_mut()) {
@@ -71,10 +76,22 @@ impl QueryTree {
                     if let Some((parent, field)) = open.last_mut() {
                         parent.children.entry(field.clone()).or_default().push(nodes.len());
                     }
+                    for (field, children) in &node.children {
+                        let parent = Some((nodes.len(), field.clone()));
+                        children.iter().for_each(|child| nodes[*child].parent.clone_from(&parent));
+                    }
                     nodes.push(node);
                 }
+                // A value is printed as its length and then its bytes, which may have a sign.
+                ("[", Some((node, field))) if field == "constvalue" => {
+                    node.bytes =
+                        tokens.by_ref().map_while(|byte| Some(byte.parse::<i16>().ok()?.to_le_bytes()[0])).collect();
+                }
+                (":aliasname" | ":ctename", Some((node, _))) => node.name = unescape(tokens.next().unwrap_or_default()),
                 (_, Some((_, field))) if token.starts_with(':') => token[1..].clone_into(field),
-                (_, Some((node, _))) if token.starts_with('"') => node.strings.push(unquote(token)),
+                (_, Some((node, _))) if token.starts_with('"') => {
+                    node.strings.push(unescape(token[1..].strip_suffix('"').unwrap_or_default()))
+                }
                 (_, Some((node, field))) => node.fields.entry(field.clone()).or_default().extend(token.parse::<u32>()),
                 (_, None) => {}
             }
@@ -91,12 +108,13 @@ impl QueryTree {
 
     /// Returns the OIDs of the tables and views.
     pub(in crate::postgres) fn relations(&self) -> BTreeSet<u32> {
-        self.ids_in(&["relid"])
+        ids_in(self.nodes.iter(), &["relid"])
     }
 
-    /// Returns the OIDs of the functions, including those behind operators and casts.
-    pub(in crate::postgres) fn functions(&self) -> BTreeSet<u32> {
-        self.ids_in(&["funcid", "opfuncid", "aggfnoid", "winfnoid"])
+    /// Returns the OIDs of the functions, including those behind operators and casts, but not those in the `skipped` nodes.
+    pub(in crate::postgres) fn functions(&self, skipped: &BTreeSet<usize>) -> BTreeSet<u32> {
+        let nodes = self.nodes.iter().enumerate().filter(|(place, _)| !skipped.contains(place));
+        ids_in(nodes.map(|(_, node)| node), &["funcid", "opfuncid", "aggfnoid", "winfnoid"])
     }
 
     /// Returns the function and the number of arguments of each call.
@@ -107,7 +125,7 @@ impl QueryTree {
     }
 
     pub(in crate::postgres) fn collations(&self) -> BTreeSet<u32> {
-        self.ids_in(&["inputcollid", "varcollid", "collOid"])
+        ids_in(self.nodes.iter(), &["inputcollid", "varcollid", "collOid"])
     }
 
     /// Returns the OIDs of the types, and some small numbers that are no OIDs.
@@ -150,15 +168,15 @@ impl QueryTree {
     fn relation_nodes(&self) -> impl Iterator<Item = (u32, &TreeNode)> {
         self.nodes.iter().filter_map(|node| Some((node.number("relid").filter(|id| *id != 0)?, node)))
     }
-
-    fn ids_in(&self, fields: &[&str]) -> BTreeSet<u32> {
-        let ids = self.nodes.iter().flat_map(|node| fields.iter().filter_map(|field| node.number(field)));
-        ids.filter(|id| *id != 0).collect()
-    }
 }
 
-fn unquote(token: &str) -> String {
-    let mut chars = token[1..].strip_suffix('"').unwrap_or_default().chars();
+fn ids_in<'tree>(nodes: impl Iterator<Item = &'tree TreeNode>, fields: &[&str]) -> BTreeSet<u32> {
+    let ids = nodes.flat_map(|node| fields.iter().filter_map(|field| node.number(field)));
+    ids.filter(|id| *id != 0).collect()
+}
+
+fn unescape(name: &str) -> String {
+    let mut chars = name.chars();
     let unescaped =
         std::iter::from_fn(|| chars.next().and_then(|char| if char == '\\' { chars.next() } else { Some(char) }));
     // The server wraps its lines at any space.
@@ -215,7 +233,7 @@ mod tests {
         assert_eq!(tree.relations(), [16_400].into());
         assert_eq!(tree.selected_columns(), [(16_400, [0, 1, 3].into())].into());
         assert_eq!(Vec::from_iter(tree.column_names()), [(16_400, &["x{".to_owned(), "y\\".to_owned()][..])]);
-        assert_eq!(tree.functions(), [67, 870].into());
+        assert_eq!(tree.functions(&BTreeSet::new()), [67, 870].into());
         assert_eq!(tree.collations(), [100].into());
     }
 }

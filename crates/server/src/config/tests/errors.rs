@@ -216,7 +216,7 @@ fn every_error_is_reported_with_its_key_and_line() {
         ),
         (
             "[groups.a.origin]\nkind = 'sqlite'",
-            "line 1: groups.a.origin.select: this key is missing: expected an SQL statement in which $1 stands for the key\nline 1: groups.a.origin.url: this key is missing: expected the path of a database file, such as \"users.db\"",
+            "line 1: groups.a.origin.select: this key is missing: expected an SQL statement in which $1 stands for the key, or one without parameters\nline 1: groups.a.origin.url: this key is missing: expected the path of a database file, such as \"users.db\"",
         ),
         (
             "[groups.a.origin]\nkind = 'directory'",
@@ -224,11 +224,11 @@ fn every_error_is_reported_with_its_key_and_line() {
         ),
         (
             "groups.a.origin = { kind = 'sqlite', url = 'x.db', select = 'SELECT $10' }",
-            "line 1: groups.a.origin.select: expected an SQL statement in which $1 stands for the key, but found \"SELECT $10\"",
+            "line 1: groups.a.origin.select: expected an SQL statement in which $1 stands for the key, or one without parameters, but found \"SELECT $10\"",
         ),
         (
-            "[groups.a.origin]\nkind = 'postgres'\nurl = 'x'\nselect = 'SELECT'\nupsert = 'UPDATE t SET v = $1'\nconnections = 0",
-            "line 3: groups.a.origin.url: expected the URL of a PostgreSQL database such as \"postgres://larder@127.0.0.1/users\"\nline 4: groups.a.origin.select: expected an SQL statement in which $1 stands for the key, but found \"SELECT\"\nline 5: groups.a.origin.upsert: expected an SQL statement in which $1 stands for the key, $2 for the value and, if it is there, $3 for the version, but found \"UPDATE t SET v = $1\"\nline 6: groups.a.origin.connections: expected a whole number from 1 to 1000, but found 0",
+            "[groups.a.origin]\nkind = 'postgres'\nurl = 'x'\nselect = ' '\nupsert = 'UPDATE t SET v = $1'\nconnections = 0",
+            "line 3: groups.a.origin.url: expected the URL of a PostgreSQL database such as \"postgres://larder@127.0.0.1/users\"\nline 4: groups.a.origin.select: expected an SQL statement in which $1 stands for the key, or one without parameters, but found \" \"\nline 5: groups.a.origin.upsert: expected an SQL statement in which $1 stands for the key, $2 for the value and, if it is there, $3 for the version, but found \"UPDATE t SET v = $1\"\nline 6: groups.a.origin.connections: expected a whole number from 1 to 1000, but found 0",
         ),
         (
             "[groups.a.origin]\nkind = 'redis'\nurl = 'http://x'",

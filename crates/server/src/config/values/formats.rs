@@ -52,6 +52,11 @@ pub(crate) const CONSUL_SERVICE: CheckedText =
 pub(crate) const LABEL: CheckedText =
     CheckedText { expected: "a word of at most 253 bytes, without control characters", is_valid: is_label };
 
+pub(crate) const SELECT: CheckedText = CheckedText {
+    expected: "an SQL statement in which $1 stands for the key, or one without parameters",
+    is_valid: is_select,
+};
+
 pub(crate) const SQL: CheckedText =
     CheckedText { expected: "an SQL statement in which $1 stands for the key", is_valid: is_sql };
 
@@ -113,6 +118,11 @@ fn is_database(text: &str) -> bool {
 
 fn is_sql(text: &str) -> bool {
     uses_parameter(text, "$1")
+}
+
+fn is_select(text: &str) -> bool {
+    let has_parameter = text.split('$').skip(1).any(|rest| rest.starts_with(|next: char| next.is_ascii_digit()));
+    is_sql(text) || !has_parameter && !text.trim().is_empty()
 }
 
 fn is_upsert(text: &str) -> bool {

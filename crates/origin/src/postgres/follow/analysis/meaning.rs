@@ -3,6 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use larder_core::internal::crc_64;
 use tokio_postgres::{Client, Error, types::Type};
 
 use crate::postgres::watch::{CatalogWatch, Fingerprint, QueryTree};
@@ -54,6 +55,11 @@ impl Meaning {
             dependencies: watch.fingerprint_dependencies(client, columns, tree.has_users_objects).await?,
             unique_indexes: indexes.iter().map(|row| row.try_get(0)).collect::<Result<_, _>>()?,
         })
+    }
+
+    /// Returns a hash that all nodes have for meanings of which one continues the other.
+    pub(super) fn id(&self) -> u64 {
+        self.tree ^ crc_64(self.dependencies.as_bytes())
     }
 
     /// Returns whether the values and the rules from the time of the `earlier` meaning still hold.

@@ -1,6 +1,8 @@
 //! [`Analyser`]: asks the server what a query reads and how it would run, and derives the query's rules from that.
 
 mod clock;
+mod columns;
+mod deadlines;
 mod meaning;
 mod needs;
 mod planning;
@@ -9,6 +11,7 @@ mod purity;
 mod query;
 mod relations;
 mod table;
+mod types;
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
@@ -19,7 +22,13 @@ use tokio::{
 };
 use tokio_postgres::{Client, Statement, types::Type};
 
-use self::{meaning::Meaning, publication::PublicationOptions, relations::Relations};
+use self::{
+    deadlines::Deadlines,
+    meaning::Meaning,
+    publication::PublicationOptions,
+    relations::Relations,
+    types::{QueryTypes, element_or_own},
+};
 pub(super) use self::{
     needs::{Needs, OldRowSource, OldRowsUse, TableNeeds, merge_needs},
     publication::{HAS_SAFE_IDENTITY, MEMBERSHIPS},
@@ -28,8 +37,8 @@ pub(super) use self::{
 };
 use super::{
     FollowError,
-    rules::Comparable,
-    server::{DirectConnection, SERVER_ID, SESSION_HASH, ServerState},
+    rules::QueryShape,
+    server::{DirectConnection, READS_CLOCK, SERVER_ID, SESSION_HASH, ServerState},
 };
 use crate::{
     ConfigError,
@@ -107,6 +116,10 @@ impl Analyser {
         self.pool.pattern()
     }
 
+    pub(super) fn latest(&self) -> Option<Analysis> {
+        self.latest.lock().clone()
+    }
+
     /// `time_max` does not include the wait for other analyses.
     pub(super) async fn analyse(&self, time_max: Duration) -> Result<Analysis, FollowError> {
         let _turn = self.turns.0.acquire().await;
@@ -127,7 +140,7 @@ impl Analyser {
         }
         direct.connection.begin_inspection().await?;
         let fingerprinter = Fingerprinter::with_publication(client).await?;
-        let latest = self.latest.lock().clone().filter(|latest| latest.session == session.id);
+        let latest = self.latest().filter(|latest| latest.session == session.id);
         if let Some(latest) = latest
             && fingerprinter.take(client, &latest.watch).await? == latest.fingerprint
         {
@@ -172,7 +185,7 @@ impl Analyser {
         }
         let [server, settings] = [row.try_get(4)?, row.try_get(5)?].map(i64::cast_unsigned);
         Ok(LoadSession {
-            id: server ^ settings,
+            id: (server ^ settings) & !READS_CLOCK,
             server,
             user: row.try_get(1)?,
             search_path: row.try_get(2)?,
@@ -187,22 +200,42 @@ impl Analyser {
         (statement, tree): (&Statement, &QueryTree),
         watch: &CatalogWatch,
     ) -> Result<AnalysedQuery, FollowError> {
-        purity::check(client, tree, &self.select).await?;
+        let deadlines = Deadlines::find(client, tree).await?;
+        purity::check(client, tree, &self.select, &deadlines.clock_nodes).await?;
         let is_load_user = query_text(client, "SELECT current_user").await?.as_deref() == Some(&session.user);
         if !is_load_user && watch.schemas != BTreeSet::from_iter(session.schemas.iter().cloned()) {
             return Err(FollowError::DifferentSchemas);
         }
         let relations = Relations::read(client, tree, watch, is_load_user).await?;
-        let tables = relations.tables(client).await?;
-        let parts = Vec::from_iter(statement.params().iter().map(|it| Comparable::of_type(it.oid())));
-        let shapes = Vec::from_iter(tables.values().map(|table| &table.shape));
-        let rules = planning::derive_rules(client, &self.select, &shapes, &parts).await?;
-        let meaning = Meaning::read(client, tree, watch, &relations.used_columns()).await?;
-        AnalysedQuery::new(tree, &relations, tables, (rules, meaning), PublicationOptions::read(client).await?)
+        let parameter_types = statement.params().iter().map(|it| element_or_own(it).oid());
+        let types = QueryTypes::read(client, tree, relations.column_types().chain(parameter_types).collect()).await?;
+        let tables = relations.tables(client, &types).await?;
+        let shape = QueryShape {
+            tables: &Vec::from_iter(tables.values().map(|table| &table.shape)),
+            parts: &Vec::from_iter(statement.params().iter().map(|it| types.of_part(it))),
+            casts: &types.casts,
+            subqueries: &tree.subquery_columns(),
+        };
+        let rules = planning::derive_rules(client, &self.select, shape).await?;
+        let lifetime = deadlines.lifetime_query(&relations, &rules, is_load_user)?;
+        let meaning = Meaning::read(client, tree, watch, &relations.selected_columns()).await?;
+        AnalysedQuery::new(
+            tree,
+            &relations,
+            tables,
+            (rules, meaning, lifetime),
+            PublicationOptions::read(client).await?,
+        )
     }
 }
 
 impl Analysis {
+    /// Returns the ID under which the query is followed. It is that of the session, unless the query reads the clock.
+    pub(super) fn followed_id(&self) -> u64 {
+        let timed = self.query.as_ref().ok().filter(|query| query.lifetime.is_some());
+        timed.map_or(self.session, |query| (self.session ^ query.meaning.id()) | READS_CLOCK)
+    }
+
     /// Returns the query if the server would report all changes to it.
     pub(super) fn followable(&self) -> Result<Arc<AnalysedQuery>, FollowError> {
         let query = self.query.clone()?;

@@ -6,7 +6,7 @@ use tokio_postgres::Client;
 use super::FollowError;
 use crate::{
     postgres::{
-        follow::rules::{self, Comparable, Rule, TableShape},
+        follow::rules::{self, QueryShape, Rule},
         pooler::query_text,
         row::unterminated,
     },
@@ -25,17 +25,17 @@ const PLANNER_SETTINGS: &str = "
 pub(super) async fn derive_rules(
     client: &Client,
     select: &str,
-    tables: &[&TableShape],
-    parts: &[Option<Comparable>],
+    shape: QueryShape<'_>,
 ) -> Result<Vec<Rule>, FollowError> {
-    let derive = |plan: &Json, parts: &[Option<Comparable>], unused: usize| {
-        rules::derive(plan, tables, parts, unused + 1)
+    let parts = shape.parts;
+    let derive = |plan: &Json, parts, unused: usize| {
+        rules::derive(plan, QueryShape { parts, ..shape }, unused + 1)
             .map_err(|error| FollowError::refusal(error, "use listen instead"))
     };
     client.batch_execute(PLANNER_SETTINGS).await?;
     let plan = read_plan(client, select, parts.len(), UNUSED_PARAMETERS).await?;
     let rules = derive(&plan, parts, UNUSED_PARAMETERS)?;
-    if !has_subquery(&plan) {
+    if parts.is_empty() || !has_subquery(&plan) {
         return Ok(rules);
     }
     // A large plan may have more values of its own. One that was taken for a part stays where it is when the parts move.

@@ -11,7 +11,7 @@ use super::{
     FollowError,
     clock::{self, CLOCK_REMEDY},
 };
-use crate::postgres::watch::QueryTree;
+use crate::postgres::watch::{QueryTree, TreePlace};
 
 /// The nodes of a tree that only compute a value from their arguments. Some have had two names.
 const KNOWN_NODES: &str = "
@@ -52,11 +52,17 @@ const OPAQUE_FUNCTION: &str = "
 const DEFAULTS: &str = "SELECT coalesce(string_agg(proargdefaults::text, ' '), '')
     FROM unnest($1, $2) AS call (id, arguments) JOIN pg_proc ON oid = id WHERE pronargs > arguments";
 
-pub(super) async fn check(client: &Client, tree: &QueryTree, select: &str) -> Result<(), FollowError> {
+/// The `clock_nodes` may read the clock.
+pub(super) async fn check(
+    client: &Client,
+    tree: &QueryTree,
+    select: &str,
+    clock_nodes: &BTreeSet<TreePlace>,
+) -> Result<(), FollowError> {
     if !tree.nodes.iter().any(|node| node.kind == "QUERY") {
         return Err(FollowError::refusal("has no tree that Larder can read", "use listen instead"));
     }
-    check_tree(client, tree, Some(select)).await?;
+    check_tree(client, tree, Some(select), clock_nodes).await?;
     // Only the planner adds default arguments to a call, and those may have calls of their own.
     let mut seen = BTreeSet::from_iter(tree.calls());
     let mut pending = Vec::from_iter(seen.clone());
@@ -66,21 +72,26 @@ pub(super) async fn check(client: &Client, tree: &QueryTree, select: &str) -> Re
             client.query_typed_one(DEFAULTS, &[(&functions, Type::OID_ARRAY), (&arguments, Type::INT8_ARRAY)]).await?;
         let defaults = QueryTree::parse(row.try_get(0)?);
         if !defaults.nodes.is_empty() {
-            check_tree(client, &defaults, None).await?;
+            check_tree(client, &defaults, None, &BTreeSet::new()).await?;
         }
         pending = defaults.calls().filter(|call| seen.insert(*call)).collect();
     }
     Ok(())
 }
 
-async fn check_tree(client: &Client, tree: &QueryTree, source: Option<&str>) -> Result<(), FollowError> {
-    check_nodes(tree)?;
-    check_functions(client, tree).await?;
+async fn check_tree(
+    client: &Client,
+    tree: &QueryTree,
+    source: Option<&str>,
+    clock_nodes: &BTreeSet<TreePlace>,
+) -> Result<(), FollowError> {
+    check_nodes(tree, clock_nodes)?;
+    check_functions(client, tree.functions(clock_nodes)).await?;
     clock::check(client, tree, source).await
 }
 
-fn check_nodes(tree: &QueryTree) -> Result<(), FollowError> {
-    for node in &tree.nodes {
+fn check_nodes(tree: &QueryTree, clock_nodes: &BTreeSet<TreePlace>) -> Result<(), FollowError> {
+    for (_, node) in tree.nodes.iter().enumerate().filter(|(place, _)| !clock_nodes.contains(place)) {
         let (cause, remedy) = match node.kind.as_str() {
             "QUERY" if node.number("commandType") != Some(SELECT_COMMAND) => ("writes", "use a plain SELECT"),
             "SQLVALUEFUNCTION" if node.number("op") < Some(FIRST_TIMELESS_KEYWORD) => ("reads the clock", CLOCK_REMEDY),
@@ -94,8 +105,8 @@ fn check_nodes(tree: &QueryTree) -> Result<(), FollowError> {
     Ok(())
 }
 
-async fn check_functions(client: &Client, tree: &QueryTree) -> Result<(), FollowError> {
-    let functions = Vec::from_iter(tree.functions());
+async fn check_functions(client: &Client, functions: BTreeSet<u32>) -> Result<(), FollowError> {
+    let functions = Vec::from_iter(functions);
     let Some(row) = client.query_typed_opt(OPAQUE_FUNCTION, &[(&functions, Type::OID_ARRAY)]).await? else {
         return Ok(());
     };

@@ -6,6 +6,7 @@ use larder_core::{Excerpt, internal::QueryHazard};
 
 use super::{
     FollowError,
+    deadlines::LifetimeQuery,
     meaning::Meaning,
     needs::{Needs, TableNeeds},
     publication::{Membership, PublicationOptions},
@@ -24,6 +25,8 @@ pub(in crate::postgres::follow) struct AnalysedQuery {
     pub(in crate::postgres::follow) rules: Vec<Rule>,
     pub(in crate::postgres::follow) needs: Needs,
     pub(in crate::postgres::follow) meaning: Meaning,
+    /// Set if the query reads the clock.
+    pub(in crate::postgres::follow) lifetime: Option<LifetimeQuery>,
     /// The names of the partitioned tables that the set-up publishes as a whole.
     pub(in crate::postgres::follow) roots: BTreeSet<String>,
     /// The tables that row security applies to in this query, each with whether it hides all their rows.
@@ -38,7 +41,7 @@ impl AnalysedQuery {
         tree: &QueryTree,
         relations: &Relations,
         mut tables: BTreeMap<u32, Table>,
-        (mut rules, meaning): (Vec<Rule>, Meaning),
+        (mut rules, meaning, lifetime): (Vec<Rule>, Meaning, Option<LifetimeQuery>),
         publication: Option<PublicationOptions>,
     ) -> Result<Self, FollowError> {
         rules.sort_by_key(|rule| rule.table);
@@ -51,7 +54,7 @@ impl AnalysedQuery {
 
         let secured = tree.secured_relations().into_iter();
         let secured = secured.filter_map(|(oid, hides_all)| Some((relations.name(oid)?.to_owned(), hides_all)));
-        Ok(Self { needs, meaning, roots, secured: secured.collect(), tables, rules, publication })
+        Ok(Self { needs, meaning, lifetime, roots, secured: secured.collect(), tables, rules, publication })
     }
 
     pub(in crate::postgres::follow) fn rules_of(&self, table: u32) -> &[Rule] {

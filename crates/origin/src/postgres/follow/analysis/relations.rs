@@ -6,11 +6,14 @@ use tokio_postgres::{Client, Error, Row, types::Type};
 
 use super::{
     FollowError,
+    clock::CLOCK_REMEDY,
+    columns::{self, WHOLE_ROW},
     publication::{HAS_SAFE_IDENTITY, Membership, ReplicaIdentity},
     table::{Table, TableAccess},
+    types::QueryTypes,
 };
 use crate::postgres::{
-    follow::rules::{Comparable, TableShape},
+    follow::rules::TableShape,
     watch::{CatalogWatch, FIRST_USER_OID, QueryTree},
 };
 
@@ -36,16 +39,9 @@ const COLUMNS: &str = "
     ) AS indexes
     WHERE attrelid = ANY($1) AND attnum > 0 AND NOT attisdropped";
 
-const HAS_LOOSE_COLLATION: &str = "SELECT FROM pg_collation WHERE oid = ANY($1) AND NOT collisdeterministic LIMIT 1";
-
-/// A plan prints a user's operator like the built-in one that it hides.
-const USERS_EQUALITIES: &str = "SELECT oprleft, oprright FROM pg_operator WHERE oprname = '=' AND oid >= $1";
-
 /// The tables and views that a query names, with their partitions and their parents.
 pub(super) struct Relations {
     by_oid: BTreeMap<u32, Relation>,
-    /// The types whose values may be equal in this query although their texts differ.
-    inexact: Vec<Comparable>,
 }
 
 struct Relation {
@@ -64,6 +60,8 @@ struct Relation {
     columns: Vec<RelationColumn>,
     /// The numbers of the columns that the query reads through this name.
     selected: Option<BTreeSet<i32>>,
+    /// Has those among them on which the results depend.
+    used: BTreeSet<u32>,
     /// The names that a plan may print for its columns in place of their own: a query's aliases, and the names that they had
     /// when a view was created.
     aliases: BTreeSet<String>,
@@ -112,18 +110,44 @@ impl Relations {
         for (oid, names) in tree.column_names() {
             by_oid.entry(oid).and_modify(|relation| relation.add_aliases(names));
         }
-        Ok(Self { by_oid, inexact: read_inexact_types(client, tree).await? })
+        if let Some(mut used) = columns::find_used(tree) {
+            by_oid.iter_mut().for_each(|(oid, relation)| relation.used = used.remove(oid).unwrap_or_default());
+        }
+        Ok(Self { by_oid })
     }
 
     pub(super) fn name(&self, oid: u32) -> Option<&str> {
         Some(&self.by_oid.get(&oid)?.name)
     }
 
+    pub(super) fn column_types(&self) -> impl Iterator<Item = u32> {
+        self.by_oid.values().flat_map(|relation| &relation.columns).map(|column| column.type_oid)
+    }
+
+    /// Returns whether `table` is the relation `whole`, or lies below it.
+    pub(super) fn is_part_of(&self, table: u32, whole: u32) -> bool {
+        self.by_oid.get(&table).is_some_and(|relation| relation.lineage.contains(&whole))
+    }
+
+    /// Returns the names of a relation and of its column that is compared with the clock. Fails unless all rows can be read.
+    pub(super) fn readable_column(&self, oid: u32, number: u32) -> Result<(&str, &str), FollowError> {
+        let relation = self.by_oid.get(&oid);
+        let column = relation.and_then(|it| it.columns.iter().find(|column| column.number == number.cast_signed()));
+        let (relation, column) =
+            relation.zip(column).ok_or_else(|| FollowError::refusal("reads the clock", CLOCK_REMEDY))?;
+        if !relation.shows_all_rows() || !relation.has_select {
+            let cause =
+                format!("compares the clock with {}, of which Larder's role may not read all rows", relation.name);
+            return Err(FollowError::refusal(cause, "grant it SELECT on the table, and exempt it from row security"));
+        }
+        Ok((&relation.name, &column.name))
+    }
+
     /// Returns the names of the columns that the query reads, or by which its old rows are found.
-    pub(super) fn used_columns(&self) -> BTreeSet<String> {
+    pub(super) fn selected_columns(&self) -> BTreeSet<String> {
         let keys =
             self.by_oid.values().flat_map(|it| it.columns_that(|column| column.is_primary || column.is_replica_key));
-        self.by_oid.values().flat_map(Relation::used_columns).chain(keys).collect()
+        self.by_oid.values().flat_map(|relation| relation.selected_that(|_| true)).chain(keys).collect()
     }
 
     /// Returns the partitioned tables that the query names, and whose later partitions can be published without harm,
@@ -135,25 +159,22 @@ impl Relations {
     }
 
     /// Returns the tables that the plan may scan.
-    pub(super) async fn tables(&self, client: &Client) -> Result<BTreeMap<u32, Table>, Error> {
+    pub(super) async fn tables(&self, client: &Client, types: &QueryTypes) -> Result<BTreeMap<u32, Table>, Error> {
         let plain = self.by_oid.iter().filter(|(_, relation)| relation.kind == "r");
         let mut memberships = Membership::read(client, &Vec::from_iter(plain.clone().map(|(oid, _)| *oid))).await?;
         let tables = plain.map(|(oid, relation)| {
             let memberships = memberships.remove(oid).unwrap_or_default();
-            (*oid, self.to_table(*oid, relation, memberships))
+            (*oid, self.to_table(*oid, relation, memberships, types))
         });
         Ok(tables.collect())
     }
 
-    fn to_table(&self, oid: u32, relation: &Relation, memberships: Vec<Membership>) -> Table {
+    fn to_table(&self, oid: u32, relation: &Relation, memberships: Vec<Membership>, types: &QueryTypes) -> Table {
         let lineage = Vec::from_iter(relation.lineage.iter().filter_map(|oid| self.by_oid.get(oid)));
         let is_alias = |column: &RelationColumn| lineage.iter().any(|relation| relation.aliases.contains(&column.name));
         let has_distinct_names = lineage.iter().all(|relation| relation.has_distinct_names);
         let comparable = relation.columns.iter().filter(|it| has_distinct_names && !is_alias(it) && !it.is_generated);
-        let comparable = comparable.filter_map(|column| {
-            let comparable = Comparable::of_type(column.type_oid).filter(|it| !self.inexact.contains(it))?;
-            Some((column.name.clone(), comparable))
-        });
+        let comparable = comparable.filter_map(|column| Some((column.name.clone(), types.of(column.type_oid)?)));
         let shape = TableShape {
             oid,
             name: relation.name.clone(),
@@ -182,19 +203,6 @@ impl Relations {
     }
 }
 
-async fn read_inexact_types(client: &Client, tree: &QueryTree) -> Result<Vec<Comparable>, Error> {
-    let mut inexact = Vec::new();
-    let collations = Vec::from_iter(tree.collations());
-    if client.query_typed_opt(HAS_LOOSE_COLLATION, &[(&collations, Type::OID_ARRAY)]).await?.is_some() {
-        inexact.push(Comparable::Text);
-    }
-    for row in client.query_typed(USERS_EQUALITIES, &[(&FIRST_USER_OID, Type::OID)]).await? {
-        let [left, right] = [row.try_get(0)?, row.try_get(1)?].map(Comparable::of_type);
-        inexact.extend(left.filter(|_| left == right));
-    }
-    Ok(inexact)
-}
-
 impl Relation {
     fn from_row(row: &Row, selected: Option<BTreeSet<i32>>) -> Result<Self, Error> {
         Ok(Self {
@@ -211,6 +219,7 @@ impl Relation {
             lineage: row.try_get("lineage")?,
             columns: Vec::new(),
             selected,
+            used: [WHOLE_ROW].into(),
             aliases: BTreeSet::new(),
             has_distinct_names: true,
         })
@@ -250,9 +259,14 @@ impl Relation {
     }
 
     fn used_columns(&self) -> BTreeSet<String> {
+        self.selected_that(|number| self.used.contains(&number) || self.used.contains(&WHOLE_ROW))
+    }
+
+    fn selected_that(&self, counts: impl Fn(u32) -> bool) -> BTreeSet<String> {
         let Some(selected) = &self.selected else { return BTreeSet::new() };
+        let is_selected = |number| selected.contains(&number) || selected.contains(&0);
         // The tree does not say which columns a policy reads.
-        self.columns_that(|column| selected.contains(&column.number) || selected.contains(&0) || self.has_policies)
+        self.columns_that(|it| is_selected(it.number) && counts(it.number.cast_unsigned()) || self.has_policies)
     }
 
     const fn shows_all_rows(&self) -> bool {

@@ -1,29 +1,48 @@
 //! Derives from a query's generic plan which keys a changed row can affect. This needs no server.
 //!
-//! Each scan of a table gets a [`Rule`], and a change invalidates what any rule of its table gives for the old or the new
-//! row. A rule narrows that in two ways:
+//! Each scan of a table gets a [`Rule`] for each way in which a row can pass it. A change invalidates what any rule of its
+//! table gives for the old or the new row. A rule narrows that in three ways:
 //!
 //! - **A binding.** If a scan requires `category_id = $1`, a row leaves it only for the keys with that part.
 //! - **A lookup.** If a scan's rows count only with a partner that has `prices.product_id = products.id`, a price affects
-//!   only the keys that its product affects. The lookup continues with the partner's own rule, so a later change to the
+//!   only the keys that its product affects. The lookup continues with the partner's own rules, so a later change to the
 //!   partner covers whatever the lookup has missed.
+//! - **A test.** If a scan requires `deleted_at IS NULL`, other rows affect no key.
+//!
+//! | File | Job |
+//! |---|---|
+//! | `shapes.rs`, `rule.rs` | the input and the result |
+//! | `plan.rs`, `subplans.rs` | how a row gets from one node to another |
+//! | `condition.rs`, `operands.rs` | what a condition says, and what its terms stand for |
+//! | `arms.rs` | what that means for the rows of one scan |
 
+mod arms;
 mod condition;
+mod operands;
 mod plan;
+mod rule;
+mod shapes;
 mod subplans;
 #[cfg(test)]
 mod tests;
 
-use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet, VecDeque, btree_map::Entry};
+use std::collections::{BTreeSet, HashSet, VecDeque};
 
-use larder_core::KEY_LEN_MAX;
 use serde_json::Value as Json;
-use tokio_postgres::types::Type;
 
 use self::{
-    condition::{Operand, Term},
-    plan::{NodeId, Plan},
+    arms::{ARMS_MAX, Arm, ScanLink},
+    operands::{PlanNames, ScanId},
+    plan::Plan,
+    rule::LookupStep,
 };
+pub(super) use self::{
+    rule::{Binding, BoundTo, Lookup, NarrowingObstacle, Rule},
+    shapes::{Comparable, KnownCasts, PartShape, QueryShape, TableShape},
+};
+
+/// How many rules a scan may get from the arms of its partners. Beyond that, it does without a lookup.
+const RULES_MAX: usize = 256;
 
 /// Why a plan yields no rules. The message completes "the query …".
 #[derive(PartialEq, Eq, Debug, thiserror::Error)]
@@ -34,271 +53,161 @@ pub(super) enum PlanError {
     UnknownTable { path: [String; 2] },
 }
 
-/// The types whose values are equal only if their texts are.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Comparable {
-    Integer,
-    Text,
-    Uuid,
-}
-
-impl Comparable {
-    pub(super) fn of_type(oid: u32) -> Option<Self> {
-        match Type::from_oid(oid)? {
-            Type::INT2 | Type::INT4 | Type::INT8 => Some(Self::Integer),
-            Type::TEXT | Type::VARCHAR => Some(Self::Text),
-            Type::UUID => Some(Self::Uuid),
-            _ => None,
-        }
-    }
-
-    const fn sql_type(self) -> &'static str {
-        match self {
-            Self::Integer => "bigint",
-            Self::Text => "text",
-            Self::Uuid => "uuid",
-        }
-    }
-}
-
-/// What the rules depend on in a table.
-#[derive(Default, Debug)]
-pub(super) struct TableShape {
-    pub(super) oid: u32,
-    /// The name as SQL needs it, with its schema.
-    pub(super) name: String,
-    /// The schema and the name as a plan has them.
-    pub(super) path: [String; 2],
-    /// The columns whose equality may narrow.
-    pub(super) comparable: BTreeMap<String, Comparable>,
-    /// The columns that the query reads.
-    pub(super) used: BTreeSet<String>,
-    /// Whether a lookup would see all rows.
-    pub(super) is_readable: bool,
-}
-
-/// Which keys a row can affect through one scan. If it has neither bindings nor a lookup, those are all.
-#[derive(Clone, PartialEq, Eq, Hash, Debug)]
-pub(super) struct Rule {
-    pub(super) table: u32,
-    /// An update that changes none of these columns affects no key.
-    pub(super) used: BTreeSet<String>,
-    /// For some parts of the key, the column that holds them.
-    pub(super) bound: BTreeMap<usize, String>,
-    pub(super) lookup: Option<Lookup>,
-}
-
-impl Rule {
-    /// Returns the columns that decide which keys a row affects.
-    pub(super) fn compared_columns(&self) -> impl Iterator<Item = &String> {
-        self.bound.values().chain(self.lookup.as_ref().map(|lookup| &lookup.column))
-    }
-}
-
-/// Finds further parts of the key in other tables.
-#[derive(Clone, PartialEq, Eq, Hash, Debug)]
-pub(super) struct Lookup {
-    /// The column of the changed row whose values are looked up.
-    pub(super) column: String,
-    /// Takes those values as `$1`. Each row has one of them, and then the `parts`, all as text.
-    pub(super) sql: String,
-    pub(super) parts: Vec<usize>,
-    /// Each table that it searches, with the column by which it does.
-    pub(super) steps: Vec<(u32, String)>,
-}
-
-struct Scan<'tables> {
-    node: NodeId,
-    table: &'tables TableShape,
-    bound: BTreeMap<usize, String>,
-    /// The links whose partner it is.
-    dependents: Vec<Link>,
-    /// The link that its lookup follows.
-    via: Option<Link>,
-}
-
-/// A row of the scan `own` counts only together with a row of the scan `partner` that has the same value.
-#[derive(Clone)]
-struct Link {
-    own: usize,
-    column: String,
-    partner: usize,
-    partner_column: String,
-}
-
-/// What one side of an equality is.
-enum Side {
-    Part(usize),
-    Column { scan: usize, name: String },
+#[derive(Default)]
+struct Scan {
+    arms: Vec<Arm>,
+    /// The scans that have a link to this one.
+    dependents: BTreeSet<ScanId>,
+    /// For each arm, the link that its lookup follows.
+    lookups: Vec<Option<ScanLink>>,
+    /// How many rules it has, once they are final and all narrow.
+    rule_count: Option<usize>,
 }
 
 struct Derivation<'input> {
-    plan: Plan<'input>,
-    scans: Vec<Scan<'input>>,
-    /// The scan that each alias stands for. The server makes aliases unique; one that is not stands for no scan.
-    aliases: HashMap<&'input str, Option<usize>>,
-    parts: &'input [Option<Comparable>],
-    first_parameter: usize,
+    names: PlanNames<'input>,
+    scans: Vec<Scan>,
 }
 
-/// Returns the rules of a plan in which the key's `parts` are the parameters from `first_parameter` on.
-pub(super) fn derive(
-    plan: &Json,
-    tables: &[&TableShape],
-    parts: &[Option<Comparable>],
-    first_parameter: usize,
-) -> Result<Vec<Rule>, PlanError> {
-    let plan = Plan::new(plan)?;
-    let tables: HashMap<_, _> =
-        tables.iter().map(|table| (table.path.each_ref().map(String::as_str), *table)).collect();
-    let mut scans = Vec::new();
-    let mut aliases = HashMap::new();
-    for node in plan.nodes_with("Relation Name") {
-        let path = [plan.text(node, "Schema"), plan.text(node, "Relation Name")];
-        let table = tables.get(&path).ok_or_else(|| PlanError::UnknownTable { path: path.map(str::to_owned) })?;
-        aliases.entry(plan.text(node, "Alias")).and_modify(|scan| *scan = None).or_insert(Some(scans.len()));
-        scans.push(Scan { node, table, bound: BTreeMap::new(), dependents: Vec::new(), via: None });
+/// Returns the rules of a plan in which the parts of the key are the parameters from `first_parameter` on.
+pub(super) fn derive(plan: &Json, shape: QueryShape<'_>, first_parameter: usize) -> Result<Vec<Rule>, PlanError> {
+    let names = PlanNames::new(Plan::new(plan)?, shape, first_parameter)?;
+    let mut scans = Vec::from_iter(arms::read_all(&names).into_iter().map(|arms| Scan { arms, ..Scan::default() }));
+    for own in 0..scans.len() {
+        for partner in Vec::from_iter(scans[own].arms.iter().flat_map(|arm| &arm.links).map(|link| link.partner)) {
+            scans[partner].dependents.insert(own);
+        }
     }
-    let mut derivation = Derivation { plan, scans, aliases, parts, first_parameter };
-    derivation.read_scan_conditions();
-    derivation.read_join_conditions();
+    let mut derivation = Derivation { names, scans };
     derivation.spread_bindings();
     derivation.choose_lookups();
     let mut seen = HashSet::new();
-    let rules = derivation.scans.iter().map(|scan| derivation.rule_of(scan));
+    let rules = (0..derivation.scans.len()).flat_map(|scan| derivation.rules_of(scan));
     Ok(rules.filter(|rule| seen.insert(rule.clone())).collect())
 }
 
 impl Derivation<'_> {
-    fn read_scan_conditions(&mut self) {
-        for own in 0..self.scans.len() {
-            for terms in self.plan.equalities(self.scans[own].node, ["Filter", "Index Cond", "Recheck Cond"]) {
-                match self.resolve_equality(terms) {
-                    Some([Side::Column { scan, name }, Side::Part(part)]) if scan == own => {
-                        self.scans[own].bound.insert(part, name);
-                    }
-                    Some([Side::Column { scan, name }, Side::Column { scan: partner, name: partner_column }])
-                        if scan == own =>
-                    {
-                        self.link(Link { own, column: name, partner, partner_column });
-                    }
-                    _ => {}
-                }
-            }
-        }
-    }
-
-    fn read_join_conditions(&mut self) {
-        for join in Vec::from_iter(self.plan.nodes_with("Join Type")) {
-            for terms in self.plan.equalities(join, ["Hash Cond", "Merge Cond", "Join Filter"]) {
-                if let Some([Side::Column { scan, name }, Side::Column { scan: partner, name: partner_column }]) =
-                    self.resolve_equality(terms)
-                    && self.plan.needs_partner(self.scans[scan].node, self.scans[partner].node, join)
-                {
-                    self.link(Link { own: scan, column: name, partner, partner_column });
-                }
-            }
-        }
-    }
-
-    fn link(&mut self, link: Link) {
-        let Link { own, partner, .. } = link;
-        if own != partner && self.plan.is_named_exactly(self.scans[own].node, self.scans[partner].node) {
-            self.scans[partner].dependents.push(link);
-        }
-    }
-
-    /// Returns both sides, if they are of the same comparable type.
-    fn resolve_equality(&self, [left, right]: [Term; 2]) -> Option<[Side; 2]> {
-        let ((left, left_type), (right, right_type)) = (self.resolve(left)?, self.resolve(right)?);
-        (left_type == right_type).then_some([left, right])
-    }
-
-    fn resolve(&self, Term { operand, is_cast }: Term) -> Option<(Side, Comparable)> {
-        let (side, comparable) = match operand {
-            Operand::Parameter(number) if self.plan.is_subquery_result(number) => return None,
-            Operand::Parameter(number) => {
-                let part = number.checked_sub(self.first_parameter)?;
-                (Side::Part(part), (*self.parts.get(part)?)?)
-            }
-            Operand::Column { alias, name } => {
-                let scan = (*self.aliases.get(alias.as_str())?)?;
-                let comparable = *self.scans[scan].table.comparable.get(&name)?;
-                (Side::Column { scan, name }, comparable)
-            }
-        };
-        (!is_cast || comparable == Comparable::Text).then_some((side, comparable))
-    }
-
     /// A column that must equal a bound one is bound too, and needs no lookup.
     fn spread_bindings(&mut self) {
         let mut pending = VecDeque::from_iter(0..self.scans.len());
         while let Some(partner) = pending.pop_front() {
-            let bound = self.scans[partner].bound.clone();
-            for link in self.scans[partner].dependents.clone() {
-                for (part, _) in bound.iter().filter(|(_, name)| **name == link.partner_column) {
-                    if let Entry::Vacant(binding) = self.scans[link.own].bound.entry(*part) {
-                        binding.insert(link.column.clone());
-                        pending.push_back(link.own);
-                    }
+            for own in self.scans[partner].dependents.clone() {
+                while self.spread_from(partner, own) {
+                    pending.push_back(own);
                 }
             }
         }
     }
 
-    /// Gives each scan the shortest way to one that binds a part. Earlier parts are preferred, as they usually select more.
+    /// Returns whether the scan `own` has gained a binding.
+    fn spread_from(&mut self, partner: ScanId, own: ScanId) -> bool {
+        let spread = |arm: &Arm| {
+            let mut links = arm.links.iter().filter(|link| link.partner == partner);
+            links
+                .find_map(|link| bind_through(arm, link, &self.scans[partner].arms))
+                .unwrap_or_else(|| vec![arm.clone()])
+        };
+        let arms = Vec::from_iter(self.scans[own].arms.iter().flat_map(spread));
+        let has_gained = arms.len() <= ARMS_MAX && arms != self.scans[own].arms;
+        if has_gained {
+            self.scans[own].arms = arms;
+        }
+        has_gained
+    }
+
+    /// Gives each scan the shortest way to one that binds a part. Earlier parts are preferred, as they usually select more,
+    /// and a binding that many rows share comes last.
     fn choose_lookups(&mut self) {
-        let mut settled = HashSet::new();
-        for part in 0..self.parts.len() {
-            let binders = (0..self.scans.len()).filter(|scan| self.scans[*scan].bound.contains_key(&part));
-            let mut pending = VecDeque::from_iter(binders.filter(|scan| settled.insert(*scan)));
-            while let Some(partner) = pending.pop_front() {
-                if !self.scans[partner].table.is_readable {
-                    continue;
-                }
-                for link in self.scans[partner].dependents.clone() {
-                    let own = link.own;
-                    if settled.insert(own) {
-                        self.scans[own].via = Some(link);
-                        pending.push_back(own);
-                    }
-                }
-            }
-        }
-    }
-
-    fn rule_of(&self, scan: &Scan<'_>) -> Rule {
-        let lookup = scan.via.as_ref().map(|link| self.lookup_through(link, scan.table.comparable[&link.column]));
-        Rule { table: scan.table.oid, used: scan.table.used.clone(), bound: scan.bound.clone(), lookup }
-    }
-
-    fn lookup_through(&self, first: &Link, comparable: Comparable) -> Lookup {
-        let column = |step: usize, name: &str| format!("t{step}.\"{}\"", name.replace('"', "\"\""));
-        let (mut tables, mut parts, mut steps) = (String::new(), BTreeMap::new(), Vec::new());
-        for (step, link) in std::iter::successors(Some(first), |link| self.scans[link.partner].via.as_ref()).enumerate()
+        self.scans.iter_mut().for_each(|scan| scan.lookups = vec![None; scan.arms.len()]);
+        let parts = 0..self.names.part_count();
+        for (may_be_coarse, part) in [false, true].into_iter().flat_map(|it| parts.clone().map(move |part| (it, part)))
         {
-            let Scan { table, bound, .. } = &self.scans[link.partner];
-            tables += &match step.checked_sub(1) {
-                None => format!("ONLY {} t0", table.name),
-                Some(previous) => {
-                    let (theirs, ours) = (column(step, &link.partner_column), column(previous, &link.column));
-                    format!(" JOIN ONLY {} t{step} ON {theirs} = {ours}", table.name)
-                }
-            };
-            for (part, name) in bound {
-                parts.entry(*part).or_insert_with(|| format!(", {}", as_part(&column(step, name))));
+            let counts = |binding: &Binding| may_be_coarse || !binding.is_coarse();
+            let mut pending = VecDeque::new();
+            for scan in 0..self.scans.len() {
+                let binds_part = self.scans[scan].arms.iter().any(|arm| arm.bound.get(&part).is_some_and(counts));
+                pending.extend((binds_part && self.settle(scan, counts)).then_some(scan));
             }
-            steps.push((table.oid, link.partner_column.clone()));
+            while let Some(partner) = pending.pop_front() {
+                for own in self.scans[partner].dependents.clone() {
+                    pending.extend((self.look_up(own, partner) && self.settle(own, counts)).then_some(own));
+                }
+            }
         }
-        let (searched, sql_type) = (column(0, &first.partner_column), comparable.sql_type());
-        let found = String::from_iter(parts.values().map(String::as_str));
-        let sql =
-            format!("SELECT DISTINCT {searched}::text{found} FROM {tables} WHERE {searched} = ANY($1::{sql_type}[])");
-        Lookup { column: first.column.clone(), sql, parts: parts.into_keys().collect(), steps }
+    }
+
+    /// Gives the arms of a scan that have no lookup yet one through `partner`. Returns whether any has got one.
+    fn look_up(&mut self, own: ScanId, partner: ScanId) -> bool {
+        let partner_rules = self.scans[partner].rule_count.filter(|_| self.names.scans[partner].1.is_readable);
+        let Scan { arms, lookups, rule_count, .. } = &mut self.scans[own];
+        if rule_count.is_some() || partner_rules.is_none_or(|count| count * arms.len() > RULES_MAX) {
+            return false;
+        }
+        let mut has_new = false;
+        for (arm, lookup) in arms.iter().zip(lookups).filter(|(_, lookup)| lookup.is_none()) {
+            *lookup = arm.links.iter().find(|link| link.partner == partner).cloned();
+            has_new |= lookup.is_some();
+        }
+        has_new
+    }
+
+    /// Makes the rules of a scan final if each arm has a lookup, or a binding that `counts`. Returns whether that is new.
+    fn settle(&mut self, scan: ScanId, counts: impl Fn(&Binding) -> bool) -> bool {
+        let Scan { arms, lookups, rule_count: None, .. } = &self.scans[scan] else { return false };
+        let count_rules = |(arm, lookup): (&Arm, &Option<ScanLink>)| match lookup {
+            Some(link) => self.scans[link.partner].rule_count,
+            None => arm.bound.values().any(&counts).then_some(1),
+        };
+        self.scans[scan].rule_count = arms.iter().zip(lookups).map(count_rules).sum();
+        self.scans[scan].rule_count.is_some()
+    }
+
+    fn rules_of(&self, scan: ScanId) -> impl Iterator<Item = Rule> {
+        let Scan { arms, lookups, .. } = &self.scans[scan];
+        arms.iter().zip(lookups).flat_map(move |(arm, link)| {
+            self.ways_through(link.as_ref()).into_iter().map(move |steps| {
+                let lookup = Lookup::through(&steps);
+                let is_wide = arm.bound.is_empty() && lookup.is_none();
+                let obstacle = is_wide.then(|| arms::find_obstacle(&self.names, scan, arm));
+                Rule {
+                    table: self.names.scans[scan].1.oid,
+                    tests: arm.tests.clone(),
+                    bound: arm.bound.clone(),
+                    lookup,
+                    obstacle,
+                }
+            })
+        })
+    }
+
+    /// Returns the steps of a lookup for each rule of the link's partner.
+    fn ways_through<'scans>(&'scans self, link: Option<&'scans ScanLink>) -> Vec<Vec<LookupStep<'scans>>> {
+        let Some(ScanLink { column: from, partner, partner_column: column }) = link else { return vec![Vec::new()] };
+        let (Scan { arms, lookups, .. }, table) = (&self.scans[*partner], self.names.scans[*partner].1);
+        let mut ways = Vec::new();
+        for (arm, next) in arms.iter().zip(lookups) {
+            for mut steps in self.ways_through(next.as_ref()) {
+                steps.insert(0, LookupStep { from, table, column, bound: &arm.bound });
+                ways.push(steps);
+            }
+        }
+        ways
     }
 }
 
-/// Leaves out a value that is too long for a key, because the listener would have to hold it.
-fn as_part(column: &str) -> String {
-    format!("CASE WHEN length({column}::text) <= {KEY_LEN_MAX} THEN {column}::text END")
+/// Splits `arm` into one for each arm of the link's partner, if each of those tells it about a further part.
+fn bind_through(arm: &Arm, link: &ScanLink, partner_arms: &[Arm]) -> Option<Vec<Arm>> {
+    let carry_over = |(part, binding): (&usize, &Binding)| match &binding.source {
+        _ if arm.bound.contains_key(part) => None,
+        BoundTo::Column(name) if *name != link.partner_column => None,
+        BoundTo::Column(_) => {
+            Some((*part, Binding { source: BoundTo::Column(link.column.clone()), ..binding.clone() }))
+        }
+        BoundTo::Constant(_) => Some((*part, binding.clone())),
+    };
+    let split = partner_arms.iter().map(|partner| {
+        let further = Arm { bound: partner.bound.iter().filter_map(carry_over).collect(), ..Arm::default() };
+        (!further.bound.is_empty()).then(|| arm.and(&further))
+    });
+    split.collect()
 }

@@ -3,10 +3,15 @@
 use serde_json::json;
 use tokio::time::Instant;
 
-use super::*;
+use super::{rule::as_part, *};
 
 fn table(oid: u32, name: &str) -> TableShape {
-    let comparable = [("id", Comparable::Integer), ("ref", Comparable::Integer), ("code", Comparable::Text)];
+    let comparable = [
+        ("id", Comparable::Integer),
+        ("ref", Comparable::Integer),
+        ("code", Comparable::Text),
+        ("mail", Comparable::Citext),
+    ];
     TableShape {
         oid,
         name: name.to_owned(),
@@ -32,15 +37,42 @@ fn join(kind: &str, condition: &str, mut outer: Json, mut inner: Json) -> Json {
 
 fn rules(plan: &Json) -> Result<Vec<Rule>, PlanError> {
     let tables = [table(1, "a"), table(2, "b"), table(3, "c"), table(4, "hidden")];
-    derive(plan, &Vec::from_iter(&tables), &[Some(Comparable::Integer), Some(Comparable::Text), None], 1)
+    rules_with(plan, &tables)
 }
 
-/// Describes the rule of the table `a`.
+/// The parts are an integer, a text, one of an unknown type, and an array of integers.
+fn rules_with(plan: &Json, tables: &[TableShape]) -> Result<Vec<Rule>, PlanError> {
+    use Comparable::{Citext, Integer, Other, Text};
+    let parts = [(Integer, false), (Text, false), (Other, false), (Integer, true)];
+    let parts = parts.map(|(comparable, is_array)| PartShape { comparable, is_array });
+    let targets = [("integer", Integer), ("text", Text), ("citext", Citext)].map(|(name, it)| (name.to_owned(), it));
+    let casts = KnownCasts { targets: targets.into(), doubtful: BTreeSet::new() };
+    let columns = ["x", "y"].map(str::to_owned);
+    let subqueries = [("sub", &columns[..]), ("twice", &columns[..]), ("twice_1", &columns[1..])];
+    derive(
+        plan,
+        QueryShape { tables: &Vec::from_iter(tables), parts: &parts, casts: &casts, subqueries: &subqueries },
+        1,
+    )
+}
+
+/// Describes the rules of the table `a`.
 fn rule_of_a(plan: &Json) -> String {
-    let rule = rules(plan).unwrap().into_iter().find(|rule| rule.table == 1).unwrap();
-    let bound = rule.bound.iter().map(|(part, column)| format!("{column}=${}", part + 1));
-    let words = Vec::from_iter(bound.chain(rule.lookup.map(|lookup| format!("lookup of {}", lookup.column))));
-    if words.is_empty() { "all".to_owned() } else { words.join(" ") }
+    let describe_binding = |(part, binding): (&usize, &Binding)| {
+        let source = match &binding.source {
+            BoundTo::Column(name) => name.clone(),
+            BoundTo::Constant(text) => format!("'{text}'"),
+        };
+        let (sign, suffix) = (if binding.is_loose { '~' } else { '=' }, if binding.is_element { "[]" } else { "" });
+        format!("{source}{sign}${}{suffix}", part + 1)
+    };
+    let describe = |rule: Rule| {
+        let mut words = Vec::from_iter(rule.bound.iter().map(describe_binding));
+        words.extend(rule.tests.iter().map(|test| test.to_sql(&test.column)));
+        words.extend(rule.lookup.map(|lookup| format!("lookup of {}", lookup.column)));
+        if words.is_empty() { "all".to_owned() } else { words.join(" ") }
+    };
+    Vec::from_iter(rules(plan).unwrap().into_iter().filter(|rule| rule.table == 1).map(describe)).join(" | ")
 }
 
 const LINKED: &str = "(a.ref = b.id)";
@@ -60,6 +92,114 @@ fn binding_needs_the_same_comparable_type_on_both_sides() {
         ("(a.price = $1)", "all"),
     ] {
         assert_eq!(rule_of_a(&scan("a", filter)), expected, "{filter}");
+    }
+}
+
+#[test]
+fn each_arm_has_a_rule_of_its_own() {
+    for (filter, expected) in [
+        ("((a.id = $1) OR (a.ref = $1))", "id=$1 | ref=$1"),
+        ("((a.id = $1) OR (a.ref > $1))", "all"),
+        ("((($1 = 0) OR (a.id = $1)) AND (a.code = $2))", "'0'=$1 code=$2 | id=$1 code=$2"),
+        ("(($1 IS NULL) OR (a.id = $1))", "id=$1"),
+        ("((a.id = $1) OR (a.ref IS NULL))", "id=$1 | ref IS NULL"),
+        ("((a.id = ANY ($4)) OR (cardinality($4) = 0))", "id=$4[] | '{}'=$4"),
+        ("(a.id = $4)", "all"),
+        ("CASE WHEN ($1 > 0) THEN (a.id = $1) ELSE (lower(a.code) = $2) END", "id=$1 | code~$2"),
+        ("CASE WHEN ($1 > 0) THEN (a.id = $1) ELSE true END", "all"),
+        ("(a.mail = ($2)::citext)", "mail~$2"),
+        ("((a.mail = 'x'::citext) AND (lower(a.code) = 'x'::text) AND (a.ref <> 3))", "ref NOT IN ('3')"),
+    ] {
+        assert_eq!(rule_of_a(&scan("a", filter)), expected, "{filter}");
+    }
+}
+
+#[test]
+fn condition_with_too_many_arms_is_left_out() {
+    let list = |column| Vec::from_iter((0..9).map(|number| format!("(a.{column} = {number})"))).join(" OR ");
+    let filter = format!("(({}) AND ({}) AND (a.code = $2))", list("id"), list("ref"));
+    let rules = rules(&scan("a", &filter)).unwrap();
+    assert!(rules.len() == 9 && rules.iter().all(|rule| rule.bound.len() == 1 && rule.tests.len() == 1), "{rules:?}");
+}
+
+#[test]
+fn partner_passes_on_each_of_its_arms() {
+    for (filter, expected) in [
+        ("((b.id = $1) OR ($1 = 0))", "ref=$1 | '0'=$1"),
+        ("((b.id = $1) OR (b.code = $2))", "lookup of ref | lookup of ref"),
+        ("((b.id = $1) OR (b.code IS NULL))", "all"),
+    ] {
+        assert_eq!(rule_of_a(&join("Inner", LINKED, scan("a", ""), scan("b", filter))), expected, "{filter}");
+    }
+}
+
+#[test]
+fn optional_filter_does_not_replace_a_lookup() {
+    let plan = join("Inner", LINKED, scan("a", "(($1 = 0) OR (a.id = $1))"), scan("b", "(b.code = $2)"));
+    assert_eq!(rule_of_a(&plan), "'0'=$1 lookup of ref | id=$1 lookup of ref");
+}
+
+#[test]
+fn join_tests_no_row() {
+    let plan = join("Inner", "((a.ref IS NULL) OR (a.ref = $1))", scan("a", ""), scan("b", ""));
+    assert_eq!(rule_of_a(&plan), "all");
+}
+
+fn with(mut node: Json, field: &str, value: impl Into<Json>) -> Json {
+    node[field] = value.into();
+    node
+}
+
+#[test]
+fn lookup_passes_an_aggregate_only_by_a_grouping_column() {
+    for (keys, expected) in [(vec!["a.id", "a.ref"], "lookup of ref"), (vec!["a.id"], "all"), (vec![], "all")] {
+        let groups = with(node("Aggregate", [scan("a", "")]), "Group Key", keys);
+        assert_eq!(rule_of_a(&join("Inner", LINKED, groups, bound_b())), expected);
+    }
+    let groups = with(node("Aggregate", [scan("a", "")]), "Group Key", vec!["a.mail"]);
+    assert_eq!(rule_of_a(&join("Inner", "((a.mail)::text = $2)", groups, bound_b())), "all");
+}
+
+#[test]
+fn column_of_a_subquery_is_found_by_its_place() {
+    for (alias, column, expected) in [
+        ("sub", "y", "lookup of ref"),
+        ("sub_2", "y", "lookup of ref"),
+        ("sub", "x", "all"),
+        ("twice_1", "y", "all"),
+        ("other", "y", "all"),
+    ] {
+        let inner = with(with(scan("a", ""), "Output", vec!["count(*)", "a.ref"]), "Parent Relationship", "Subquery");
+        let subquery = with(node("Subquery Scan", [inner]), "Alias", alias);
+        let plan = join("Inner", &format!("({alias}.{column} = b.id)"), subquery, bound_b());
+        assert_eq!(rule_of_a(&plan), expected, "{alias}.{column}");
+    }
+}
+
+#[test]
+fn scalar_subquery_stands_for_its_column() {
+    for (name, filter, output, expected) in [
+        ("InitPlan 1 (returns $0)", "(a.ref = $0)", "b.id", "lookup of ref"),
+        ("InitPlan 1 (returns $0)", "(a.ref = ANY ($0))", "b.id", "lookup of ref"),
+        ("InitPlan 1", "(a.ref = (InitPlan 1).col1)", "max(b.id)", "lookup of ref"),
+        ("InitPlan 1", "(a.ref = (InitPlan 1).col1)", "count(b.id)", "all"),
+        ("InitPlan 1", "(a.ref = (InitPlan 1).col1)", "$1", "all"),
+        ("SubPlan 1", "(a.ref = (SubPlan 1))", "b.id", "lookup of ref"),
+        ("SubPlan 1", "(a.ref = ((SubPlan 1))::integer)", "b.id", "all"),
+    ] {
+        let subquery = with(with(bound_b(), "Output", vec![output]), "Subplan Name", name);
+        assert_eq!(rule_of_a(&with(scan("a", filter), "Plans", vec![subquery])), expected, "{filter} {output}");
+    }
+}
+
+#[test]
+fn cte_in_a_first_branch_does_not_stand_for_the_others() {
+    let reader = || json!({ "Node Type": "CTE Scan", "CTE Name": "w", "Alias": "sub" });
+    for (partner, expected) in [(reader(), "lookup of ref"), (node("Append", [reader(), scan("c", "")]), "all")] {
+        let mut plan = join("Inner", "(a.ref = sub.x)", scan("a", ""), partner);
+        let cte = with(with(bound_b(), "Output", vec!["b.id"]), "Subplan Name", "CTE w");
+        plan["Plans"].as_array_mut().unwrap().push(cte);
+        assert_eq!(rule_of_a(&plan), expected);
     }
 }
 
@@ -178,7 +318,7 @@ fn lookup_continues_with_the_rule_of_its_partner() {
     let expected = format!(
         r#"SELECT DISTINCT t0."id"::text, {first}, {second} FROM ONLY b t0 JOIN ONLY c t1 ON t1."id" = t0."ref" WHERE t0."id" = ANY($1::bigint[])"#
     );
-    assert_eq!((&lookup.sql, &lookup.parts[..]), (&expected, &[0, 1][..]));
+    assert_eq!((&lookup.sql, Vec::from_iter(lookup.bound.keys())), (&expected, vec![&0, &1]));
 }
 
 #[test]
@@ -207,9 +347,8 @@ fn partitioned_plan(partitions: u32) -> (Json, Vec<TableShape>) {
 fn time_grows_linearly_with_the_partitions() {
     let time_for = |partitions| {
         let (plan, tables) = partitioned_plan(partitions);
-        let parts = [Some(Comparable::Integer), Some(Comparable::Text)];
         let start = Instant::now();
-        let rules = derive(&plan, &Vec::from_iter(&tables), &parts, 1).unwrap();
+        let rules = rules_with(&plan, &tables).unwrap();
         let time = start.elapsed();
         assert_eq!(rules.iter().filter(|rule| rule.lookup.is_some()).count(), partitions as usize);
         println!("{partitions} partitions: {time:?}");

@@ -2,22 +2,26 @@
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 
-use larder_core::changes::Changed;
+use larder_core::{changes::Changed, internal::LOOSE_TAGS_MARKER};
 
 use super::{
     lookups::FoundKeys,
     row::{Cell, Row, RowChange},
 };
 use crate::{
-    postgres::follow::{analysis::AnalysedQuery, rules::Rule},
+    postgres::follow::{
+        analysis::AnalysedQuery,
+        rules::Rule,
+        tags::{KnownParts, scope_of},
+    },
     sql::KeyPattern,
 };
 
 /// Beyond this many sets of keys or values to look up, the whole group is invalidated instead.
 pub(super) const SCOPES_MAX: usize = 10_000;
 
-/// The known parts of some keys, by their places. It stands for all keys that have them.
-pub(super) type Parts = BTreeMap<usize, String>;
+/// The values that a rule has to look up, each with the parts that its rows hold themselves.
+pub(super) type WantedValues = HashMap<String, HashSet<KnownParts>>;
 
 #[derive(Default)]
 pub(super) struct Affected {
@@ -26,9 +30,11 @@ pub(super) struct Affected {
     is_everything: bool,
     /// The table whose change has first affected everything.
     cause: Option<u32>,
-    scopes: HashSet<Parts>,
-    /// For each rule, the values to look up, with the parts that their rows hold themselves.
-    pub(super) lookups: BTreeMap<usize, HashMap<String, HashSet<Parts>>>,
+    /// Whether everything is affected for another reason too.
+    has_migrated: bool,
+    scopes: HashSet<KnownParts>,
+    /// By the places of their rules.
+    pub(super) lookups: BTreeMap<usize, WantedValues>,
     len: usize,
 }
 
@@ -46,7 +52,15 @@ impl Affected {
     }
 
     pub(super) fn add_everything(&mut self, table: Option<u32>) {
-        *self = Self { changes: self.changes, is_everything: true, cause: self.cause.or(table), ..Self::default() };
+        let (cause, has_migrated) = (self.cause.or(table), self.has_migrated || table.is_none());
+        *self = Self { changes: self.changes, is_everything: true, cause, has_migrated, ..Self::default() };
+    }
+
+    /// A changed row is no reason to empty a group that has one key.
+    pub(super) fn narrow_to_only_key(&mut self) {
+        if self.cause.is_some() && !self.has_migrated {
+            *self = Self { changes: self.changes, scopes: [KnownParts::new()].into(), len: 1, ..Self::default() };
+        }
     }
 
     /// Any row of these tables may have changed.
@@ -58,35 +72,33 @@ impl Affected {
     }
 
     pub(super) fn add_change(&mut self, query: &AnalysedQuery, change: &RowChange) {
+        let Some(table) = query.tables.get(&change.table) else { return };
+        self.changes += 1;
+        let is_update = change.old.is_some() && change.new.is_some();
+        if self.is_everything || is_update && table.shape.used.iter().all(|column| change.keeps(column)) {
+            return;
+        }
         let first = query.rules.partition_point(|rule| rule.table < change.table);
-        let mut rules =
-            (first..).zip(&query.rules[first..]).take_while(|(_, rule)| rule.table == change.table).peekable();
-        self.changes += u64::from(rules.peek().is_some());
-        for (place, rule) in rules {
-            if !self.is_everything && !is_irrelevant(rule, change) {
-                change.old.iter().chain(&change.new).for_each(|row| self.add_row(place, rule, row));
-            }
+        for (place, rule) in (first..).zip(query.rules_of(change.table)) {
+            let rows = change.old.iter().chain(&change.new);
+            rows.filter(|row| may_pass(rule, row)).for_each(|row| self.add_row(place, rule, row));
         }
     }
 
     fn add_row(&mut self, place: usize, rule: &Rule, row: &Row) {
-        // NULL equals nothing, so such a row reaches no result.
-        let mut compared = rule.compared_columns();
-        if compared.any(|column| row.cell(column) == Some(&Cell::Null)) {
-            return;
-        }
-        let value = |column: &String| row.text(column).map(str::to_owned);
-        let parts: Parts = rule.bound.iter().filter_map(|(part, column)| Some((*part, value(column)?))).collect();
-        match rule.lookup.as_ref().and_then(|lookup| value(&lookup.column)) {
+        let known =
+            rule.bound.iter().filter_map(|(part, binding)| Some((*part, binding.value(|column| row.text(column))?)));
+        let parts = known.collect();
+        match rule.lookup.as_ref().and_then(|lookup| row.text(&lookup.column)) {
             Some(value) if !self.is_everything => {
-                let is_new = self.lookups.entry(place).or_default().entry(value).or_default().insert(parts);
+                let is_new = self.lookups.entry(place).or_default().entry(value.to_owned()).or_default().insert(parts);
                 self.count(rule.table, is_new);
             }
             _ => self.add_scope(rule.table, parts),
         }
     }
 
-    fn add_scope(&mut self, table: u32, parts: Parts) {
+    fn add_scope(&mut self, table: u32, parts: KnownParts) {
         if parts.is_empty() || self.is_everything {
             return self.add_everything(Some(table));
         }
@@ -106,22 +118,26 @@ impl Affected {
         let first = std::mem::take(&mut self.lookups).into_keys().next().map(|place| rules[place].table);
         self.len = self.scopes.len();
         let Some(found) = found else { return self.add_everything(first) };
-        for (table, scopes) in found {
-            scopes.into_iter().for_each(|parts| self.add_scope(table, parts));
-        }
+        found.into_iter().for_each(|(table, parts)| self.add_scope(table, parts));
     }
 
     pub(super) fn into_scopes(self, pattern: &KeyPattern) -> Vec<Changed> {
         if self.is_everything {
             return vec![Changed::Everything];
         }
-        let to_scope =
-            |parts: &Parts| pattern.scope(&Vec::from_iter((0..pattern.len()).map(|place| parts.get(&place))));
-        self.scopes.iter().filter_map(to_scope).collect::<HashSet<_>>().into_iter().collect()
+        let mut scopes = HashSet::<_>::from_iter(self.scopes.iter().map(|parts| scope_of(parts, pattern)));
+        let is_loose = self.scopes.iter().flat_map(KnownParts::values).any(|value| value.is_loose);
+        scopes.extend(is_loose.then(|| Changed::Tag(LOOSE_TAGS_MARKER.into())));
+        scopes.into_iter().collect()
     }
 }
 
-/// Returns whether a change is an update that is known to leave all used columns as they were.
-fn is_irrelevant(rule: &Rule, change: &RowChange) -> bool {
-    change.old.is_some() && change.new.is_some() && rule.used.iter().all(|column| change.keeps(column))
+/// An unknown value may pass any test. NULL equals nothing.
+fn may_pass(rule: &Rule, row: &Row) -> bool {
+    rule.equated_columns().all(|column| row.cell(column) != Some(&Cell::Null))
+        && rule.tests.iter().all(|test| match row.cell(&test.column) {
+            Some(Cell::Null) => test.accepts(None),
+            Some(Cell::Text(text)) => test.accepts(Some(text)),
+            Some(Cell::Digest(_) | Cell::Unchanged) | None => true,
+        })
 }

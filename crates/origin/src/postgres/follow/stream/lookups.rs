@@ -1,16 +1,19 @@
 //! [`Lookups`]: finds the keys of changed rows in other tables, with statements that stay prepared.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::HashMap;
 
 use futures_util::future::try_join_all;
 use parking_lot::Mutex;
-use tokio_postgres::{Client, Error, Statement, types::Type};
+use tokio_postgres::{Client, Error, Row, Statement, types::Type};
 
-use super::affected::{Affected, Parts, SCOPES_MAX};
-use crate::postgres::follow::rules::{Lookup, Rule};
+use super::affected::{Affected, SCOPES_MAX, WantedValues};
+use crate::postgres::follow::{
+    rules::{Lookup, Rule},
+    tags::KnownParts,
+};
 
 /// The keys that the lookups of a query have found, each with the changed table.
-pub(super) type FoundKeys = Vec<(u32, Vec<Parts>)>;
+pub(super) type FoundKeys = Vec<(u32, KnownParts)>;
 
 pub(super) struct Lookups<'feed> {
     client: &'feed Client,
@@ -28,14 +31,14 @@ impl<'feed> Lookups<'feed> {
         self.statements.lock().clear();
     }
 
-    /// Runs the lookups of one query, which must see its changes.
+    /// Runs the lookups of one query, which must see its changes. The rules for the items of a list share a statement.
     pub(super) async fn run(&self, affected: &Affected, rules: &[Rule]) -> Result<FoundKeys, Error> {
-        let lookups = affected.lookups.iter().filter_map(|(place, values)| {
-            let Rule { table, lookup, .. } = &rules[*place];
-            let found = self.run_one(lookup.as_ref()?, values);
-            Some(async move { Ok((*table, found.await?)) })
-        });
-        try_join_all(lookups).await
+        let mut by_statement = HashMap::<_, Vec<_>>::new();
+        for (place, values) in &affected.lookups {
+            let Rule { table, lookup: Some(lookup), .. } = &rules[*place] else { continue };
+            by_statement.entry(&lookup.sql).or_default().push((*table, lookup, values));
+        }
+        Ok(try_join_all(by_statement.iter().map(|(sql, askers)| self.run_one(sql, askers))).await?.concat())
     }
 
     async fn prepare(&self, sql: &str) -> Result<Statement, Error> {
@@ -47,19 +50,26 @@ impl<'feed> Lookups<'feed> {
     }
 
     /// Returns one scope without parts if it finds too many.
-    async fn run_one(&self, lookup: &Lookup, values: &HashMap<String, HashSet<Parts>>) -> Result<Vec<Parts>, Error> {
-        let rows = self.client.query(&self.prepare(&lookup.sql).await?, &[&Vec::from_iter(values.keys())]).await?;
+    async fn run_one(&self, sql: &str, askers: &[(u32, &Lookup, &WantedValues)]) -> Result<FoundKeys, Error> {
+        let wanted = Vec::from_iter(askers.iter().flat_map(|(_, _, values)| values.keys()));
+        let rows = self.client.query(&self.prepare(sql).await?, &[&wanted]).await?;
         let mut scopes = Vec::new();
-        for row in &rows {
-            let found = lookup.parts.iter().zip(1..).map(|(part, column)| Ok(Some(*part).zip(row.try_get(column)?)));
-            let Some(found) = found.collect::<Result<Option<Parts>, Error>>()? else { continue };
-            for own in values.get(row.try_get::<_, &str>(0)?).into_iter().flatten() {
-                scopes.push(found.clone().into_iter().chain(own.clone()).collect());
+        for (row, (table, lookup, values)) in rows.iter().flat_map(|row| askers.iter().map(move |it| (row, it))) {
+            if rows.len().max(scopes.len()) >= SCOPES_MAX {
+                return Ok(vec![(*table, KnownParts::new())]);
             }
-            if scopes.len() >= SCOPES_MAX {
-                break;
+            let Some(found) = read_parts(row, lookup)? else { continue };
+            for own in values.get(row.try_get::<_, &str>(0)?).into_iter().flatten() {
+                scopes.push((*table, found.clone().into_iter().chain(own.clone()).collect()));
             }
         }
-        Ok(if rows.len().max(scopes.len()) < SCOPES_MAX { scopes } else { vec![Parts::new()] })
+        Ok(scopes)
     }
+}
+
+/// Returns `None` if a column is NULL, and so matches no key.
+fn read_parts(row: &Row, lookup: &Lookup) -> Result<Option<KnownParts>, Error> {
+    let texts = (1..row.len()).map(|column| row.try_get(column)).collect::<Result<Vec<Option<&str>>, _>>()?;
+    let mut texts = texts.into_iter();
+    Ok(lookup.bound.iter().map(|(part, binding)| Some((*part, binding.value(|_| texts.next()?)?))).collect())
 }

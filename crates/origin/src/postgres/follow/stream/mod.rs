@@ -68,8 +68,8 @@ const PING_TIME_MAX: Duration = Duration::from_secs(8);
 const READ_SETTINGS: &str = "SET statement_timeout = '2s'; SET lock_timeout = '1s'; SET row_security = off; \
     SET jit = off; SET plan_cache_mode = force_generic_plan";
 
-/// A barrier must not wait for a standby.
-const BARRIER_SETTINGS: &str = "SET synchronous_commit = local";
+/// A barrier must not wait for a standby, and a lookup must spell a date as the stream does.
+const CONTROL_SETTINGS: &str = "SET synchronous_commit = local; SET DateStyle = ISO";
 
 #[derive(Default)]
 pub(super) struct DatabaseFeed {
@@ -136,7 +136,7 @@ impl DatabaseFeed {
     ) -> Result<(), FollowError> {
         let direct = DirectConnection::open(servers).await?;
         direct.server.check()?;
-        direct.client().batch_execute(&format!("{BARRIER_SETTINGS}; {READ_SETTINGS}")).await?;
+        direct.client().batch_execute(&format!("{CONTROL_SETTINGS}; {READ_SETTINGS}")).await?;
         tokio::select! {
             ended = self.stream(subscribers, &direct, servers) => ended,
             Err(error) = keep_pinging(direct.client()) => Err(error),

@@ -101,7 +101,10 @@ impl Subscriber {
 
     /// Reports the changes so far, which must be visible and have been looked up.
     pub(super) fn report(&mut self) {
-        let affected = std::mem::take(&mut self.affected);
+        let mut affected = std::mem::take(&mut self.affected);
+        if self.analyser.pattern().len() == 0 {
+            affected.narrow_to_only_key();
+        }
         let table =
             affected.cause().and_then(|oid| self.query.tables.get(&oid)).map(|it| it.shape.name.as_str().into());
         let (count, scopes) = (affected.changes, affected.into_scopes(self.analyser.pattern()));
@@ -122,7 +125,15 @@ impl Subscriber {
     /// Adapts to a changed catalog, or ends the subscription.
     pub(super) fn adopt(&mut self, analysis: Result<Analysis, FollowError>) {
         self.is_outdated = false;
-        match analysis.and_then(|analysis| Ok((analysis.followable()?, analysis))) {
+        let check = |analysis: Analysis| {
+            let query = analysis.followable()?;
+            if analysis.followed_id() == self.analysis.followed_id() {
+                Ok((query, analysis))
+            } else {
+                Err(FollowError::TimedQueryChanged)
+            }
+        };
+        match analysis.and_then(check) {
             Ok((query, analysis)) => {
                 self.hazards = Some(query.hazards());
                 if !self.analysis.query.as_ref().is_ok_and(|earlier| query.meaning.continues(&earlier.meaning)) {

@@ -1,9 +1,11 @@
 //! Tests the feed of a followed query, without a cache.
 
 mod catalog;
+mod clock;
 mod guards;
 mod large_transactions;
 mod moves;
+mod narrowing;
 mod old_rows;
 mod setup;
 mod slots;
@@ -53,8 +55,12 @@ fn origin_elsewhere(server: &PostgresServer, select: &str) -> PostgresOrigin {
 }
 
 fn config(url: &str, select: &str) -> PostgresConfig {
-    let pattern = if select.contains("$3") { "{category}:{currency}:{page}" } else { "{id}" };
-    PostgresConfig::new(url, select).key(pattern).format(SqlFormat::Rows).follow(true)
+    let config = PostgresConfig::new(url, select).format(SqlFormat::Rows).follow(true);
+    let patterns = [("$3", "{category}:{currency}:{page}"), ("$2", "{id}:{other}"), ("$1", "{id}")];
+    match patterns.into_iter().find(|(parameter, _)| select.contains(parameter)) {
+        Some((_, pattern)) => config.key(pattern),
+        None => config,
+    }
 }
 
 async fn set_up(admin: &Admin, origin: &PostgresOrigin) {
@@ -157,6 +163,7 @@ impl Feed {
         loop {
             match self.next().await? {
                 FeedEvent::Changes { scopes, .. } => names.extend(scopes.iter().map(|scope| match scope {
+                    Changed::Key(key) if key.as_bytes() == b"all" => "only".to_owned(),
                     Changed::Key(key) => String::from_utf8_lossy(key.as_bytes()).into_owned(),
                     Changed::Tag(tag) => String::from_utf8_lossy(tag).into_owned(),
                     Changed::Everything => "all".to_owned(),

@@ -26,7 +26,7 @@ const SCALE_BITS: u32 = 11;
 
 /// How much of a key its column keeps.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum KeyPrecision {
+pub(in crate::postgres) enum KeyPrecision {
     /// This many digits after the point, of a number or of a timestamp's seconds.
     Decimals(usize),
     /// Only whole numbers that end with this many zeros.
@@ -38,7 +38,7 @@ pub(super) enum KeyPrecision {
 impl KeyPrecision {
     /// Looks up the column that `select` compares with the key, in the table into which `upsert` inserts. Returns
     /// `None` if it keeps every key, or if the statements don't show the column.
-    pub(super) async fn find(
+    pub(in crate::postgres) async fn find(
         client: &Client,
         select: &str,
         upsert: &str,
@@ -81,7 +81,7 @@ impl KeyPrecision {
     }
 
     /// Returns whether the column would store another key than `key`, which must have its canonical spelling.
-    pub(super) fn would_change(self, key: &str) -> bool {
+    pub(in crate::postgres) fn would_change(self, key: &str) -> bool {
         let (whole, fraction) = key.split_once('.').unwrap_or((key, ""));
         match self {
             Self::Decimals(digits) => fraction.bytes().take_while(u8::is_ascii_digit).count() > digits,
@@ -95,6 +95,6 @@ impl KeyPrecision {
 
 /// Returns whether the user may not read the catalog (class 42), or a compatible server lacks a part of it (0A).
 /// An earlier lookup may have found that out, and aborted the transaction (25P02).
-pub(super) fn is_catalog_unreadable(error: &Error) -> bool {
+pub(in crate::postgres) fn is_catalog_unreadable(error: &Error) -> bool {
     error.code().is_some_and(|state| ["42", "0A", "25P02"].iter().any(|class| state.code().starts_with(class)))
 }

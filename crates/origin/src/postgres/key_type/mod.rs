@@ -3,12 +3,19 @@
 //! Keys are parsed here and not by the server, because a write-behind write is accepted without contacting the server,
 //! and because the server's spellings depend on the session's `TimeZone` and `DateStyle`.
 
+mod array;
+mod precision;
+
 use std::{borrow::Cow, error::Error as StdError, net::IpAddr};
 
 use bytes::{BufMut, BytesMut};
 use larder_core::{Key, internal::KeySpelling};
 use tokio_postgres::types::{Format, IsNull, Kind, ToSql, Type};
 
+pub(super) use self::{
+    array::array_elements,
+    precision::{KeyPrecision, is_catalog_unreadable},
+};
 use super::column_type::{BindParameter, ColumnType};
 use crate::sql::KeyPattern;
 
@@ -27,7 +34,27 @@ pub(super) enum KeyType {
     Timestamptz,
     Numeric,
     Inet,
+    Boolean,
+    Array(&'static Self),
 }
+
+/// The types of which a part of a key may be an array.
+static ELEMENT_TYPES: [KeyType; 14] = [
+    KeyType::Column(ColumnType::Text),
+    KeyType::Column(ColumnType::Int2),
+    KeyType::Column(ColumnType::Int4),
+    KeyType::Column(ColumnType::Int8),
+    KeyType::Column(ColumnType::Uuid),
+    KeyType::Citext,
+    KeyType::Padded,
+    KeyType::Enum,
+    KeyType::Date,
+    KeyType::Timestamp,
+    KeyType::Timestamptz,
+    KeyType::Numeric,
+    KeyType::Inet,
+    KeyType::Boolean,
+];
 
 impl KeyType {
     /// One type for each way of spelling keys. UUIDs fold their case as citext does.
@@ -43,7 +70,11 @@ impl KeyType {
             Type::TIMESTAMPTZ => Self::Timestamptz,
             Type::NUMERIC => Self::Numeric,
             Type::INET | Type::CIDR => Self::Inet,
+            Type::BOOL => Self::Boolean,
             _ => match sql_type.kind() {
+                Kind::Array(element) => {
+                    Self::Array(ELEMENT_TYPES.iter().find(|it| Some(**it) == Self::from_type(element))?)
+                }
                 Kind::Domain(sql_type) => return Self::from_type(sql_type),
                 Kind::Enum(_) => Self::Enum,
                 _ if sql_type.name() == "citext" => Self::Citext,
@@ -64,6 +95,10 @@ impl KeyType {
         let parsed = match (self, str::from_utf8(key).ok()?) {
             (Self::Numeric, text) => parse_numeric(text),
             (Self::Inet, text) => parse_inet(text),
+            (Self::Boolean, text) => return matches!(text, "true" | "false").then_some(key.into()),
+            (Self::Array(element), _) => {
+                return array_elements(key)?.iter().all(|it| element.can_hold(it)).then_some(key.into());
+            }
             (_, "infinity" | "-infinity") => return Some(key.into()),
             (Self::Date, text) => CalendarDate::parse(text).map(CalendarDate::format),
             (_, text) => parse_timestamp(text, self == Self::Timestamptz),
@@ -73,7 +108,8 @@ impl KeyType {
 
     /// Returns whether some keys of this type have a canonical spelling other than their own.
     pub(super) const fn has_spellings(self) -> bool {
-        matches!(self, Self::Column(ColumnType::Uuid)) || !matches!(self, Self::Column(_) | Self::Enum)
+        matches!(self, Self::Column(ColumnType::Uuid))
+            || !matches!(self, Self::Column(_) | Self::Enum | Self::Boolean | Self::Array(_))
     }
 
     /// Returns whether a column of this type can be declared to round or cut its keys.
@@ -108,7 +144,7 @@ impl KeyType {
         match self {
             Self::Column(column_type) => Some(column_type),
             Self::Citext | Self::Padded | Self::Enum => Some(ColumnType::Text),
-            Self::Date | Self::Timestamp | Self::Timestamptz | Self::Numeric | Self::Inet => None,
+            _ => None,
         }
     }
 
