@@ -37,8 +37,14 @@ struct Part {
 impl KeyPattern {
     /// Without a pattern, the whole key is the only part, if the statement has a parameter for that.
     pub(crate) fn parse(pattern: Option<&str>, has_parameter: bool) -> Result<Arc<Self>, ConfigError> {
-        if pattern.is_none() && !has_parameter {
-            return Ok(Arc::new(Self { prefix: ONLY_KEY.to_owned(), parts: Vec::new() }));
+        match (pattern, has_parameter) {
+            (None, false) => return Ok(Arc::new(Self { prefix: ONLY_KEY.to_owned(), parts: Vec::new() })),
+            (Some(_), false) => {
+                let message =
+                    format!("needs parameters in select: add them, or remove this and get the key {ONLY_KEY}");
+                return Err(ConfigError::new("key", message));
+            }
+            (_, true) => {}
         }
         let invalid = |problem: &str| ConfigError::new("key", format!("{problem}, as in \"{{category}}:{{page}}\""));
         let mut pieces = pattern.unwrap_or("{key}").split('{');

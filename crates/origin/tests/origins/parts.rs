@@ -102,6 +102,26 @@ async fn part_may_be_an_array_or_a_boolean() {
     }
 }
 
+#[tokio::test]
+#[ignore = "needs postgres"]
+async fn part_that_its_enum_or_domain_rejects_is_not_found() {
+    let server = PostgresServer::start();
+    server.admin().run("CREATE TYPE mood AS ENUM ('calm'); CREATE DOMAIN small AS int CHECK (VALUE < 9)");
+    let origin = |select: &str| PostgresOrigin::new(PostgresConfig::new(server.url(), select)).unwrap();
+    for (select, valid, invalid) in [
+        ("SELECT $1::mood[]::text", "{calm}", "{calm,Calm}"),
+        ("SELECT $1::text::mood::text", "calm", "Calm"),
+        ("SELECT $1::small[]::text", "{1}", "{1,10}"),
+        ("SELECT $1::small::text", "1", "10"),
+    ] {
+        assert_eq!(load(&origin(select), valid).await.unwrap().found, Found::Value(valid.into()), "{select}");
+        assert_eq!(load(&origin(select), invalid).await.unwrap().found, Found::Nothing, "{select}");
+    }
+    for select in ["SELECT ($1 || '!')::mood::text", "SELECT (length($1) + 9)::small::text"] {
+        assert!(load(&origin(select), "calm").await.is_err(), "{select}");
+    }
+}
+
 #[test]
 fn parts_and_lists_allow_only_select() {
     let (postgres, sqlite) = (PostgresConfig::new("host=db", SELECT), SqliteConfig::new("db", SELECT));
@@ -109,6 +129,8 @@ fn parts_and_lists_allow_only_select() {
         (postgres.clone().key(PATTERN).select_many("$1").check(), "select_many"),
         (postgres.format(SqlFormat::Rows).upsert("$1").check(), "upsert"),
         (sqlite.key(PATTERN).delete("$1").check(), "delete"),
+        (PostgresConfig::new("host=db", "SELECT 1").delete("$1").check(), "delete"),
+        (PostgresConfig::new("host=db", "SELECT 1").key("{a}").check(), "key"),
     ] {
         assert_eq!(checked.unwrap_err().setting(), setting);
     }

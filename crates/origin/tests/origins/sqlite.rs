@@ -204,7 +204,6 @@ fn invalid_select_is_reported_with_its_setting() {
     let database = Database::users();
     let cases = [
         ("", "SQL is empty"),
-        ("SELECT body FROM users", "must take one parameter"),
         ("SELECT body FROM users WHERE id = $2", "must take one parameter"),
         ("SELECT body FROM users WHERE id = $key", "must take one parameter"),
         ("SELECT body FROM users WHERE id = $1 OR id = $2", "must take one parameter"),

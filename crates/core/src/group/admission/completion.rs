@@ -196,7 +196,10 @@ impl LoadCompleter {
         };
         let ttl = self.cache.effective_ttl(value.is_some(), ttl.map(|ttl| self.cache.jittered(ttl)));
         let outlasted_ttl = ttl.filter(|ttl| !ttl.is_zero() && start.moment + *ttl <= now);
-        if let (Some(ttl), Some(origin)) = (outlasted_ttl, self.origin.get()) {
+        // A followed query's own ttl is the time until the clock changes its result, which no setting can raise.
+        if let (Some(ttl), Some(origin)) =
+            (outlasted_ttl.filter(|_| value.is_some() || !self.cache.follows_query()), self.origin.get())
+        {
             origin.log.load_outlasted_ttl(now.since(start.moment), ttl);
         }
         let (value, ttl) = config.apply_expiry(value, ttl);

@@ -1,6 +1,6 @@
 //! [`Explanation`]: describes a query's rules in plain words, and what the database lacks for them.
 
-use std::{collections::BTreeSet, fmt};
+use std::{collections::BTreeSet, fmt, iter::once};
 
 use larder_core::{Excerpt, internal::QueryHazard};
 use postgres_protocol::escape::escape_identifier;
@@ -29,7 +29,7 @@ impl Explanation {
         let user = Excerpt(escape_identifier(&server.user));
         let mut lines = Vec::new();
         for table in query.tables.values() {
-            lines.push(describe_scopes(table, query, pattern));
+            lines.extend(describe_scopes(table, query, pattern));
             let rules = query.rules_of(table.shape.oid);
             let obstacles = BTreeSet::from_iter(rules.iter().filter_map(|rule| rule.obstacle.as_ref()));
             let causes =
@@ -85,12 +85,16 @@ impl fmt::Display for Explanation {
     }
 }
 
-fn describe_scopes(table: &Table, query: &AnalysedQuery, pattern: &KeyPattern) -> String {
+fn describe_scopes(table: &Table, query: &AnalysedQuery, pattern: &KeyPattern) -> Vec<String> {
     let rules = query.rules_of(table.shape.oid);
     let widest = rules.iter().find(|rule| rule.obstacle.is_some() && rule.tests.is_empty());
     let shown = widest.map_or(rules, std::slice::from_ref);
     let scopes = BTreeSet::from_iter(shown.iter().map(|rule| describe_rule(rule, query, pattern)));
-    format!("A change to {} invalidates {}.", Excerpt(&table.shape.name), Vec::from_iter(scopes).join(", and also "))
+    let start = format!("A change to {} invalidates", Excerpt(&table.shape.name));
+    match &Vec::from_iter(scopes)[..] {
+        [only] => vec![format!("{start} {only}.")],
+        several => once(format!("{start}:")).chain(several.iter().map(|scope| format!("  - {scope}"))).collect(),
+    }
 }
 
 fn describe_rule(rule: &Rule, query: &AnalysedQuery, pattern: &KeyPattern) -> String {
@@ -110,7 +114,7 @@ fn describe_rule(rule: &Rule, query: &AnalysedQuery, pattern: &KeyPattern) -> St
         let tables = Excerpt(Vec::from_iter(tables.map(|table| table.shape.name.as_str())).join(" and "));
         let found = format!("found in {tables} by its {}", Excerpt(&lookup.column));
         let further = lookup.bound.iter().filter(|(part, _)| !rule.bound.contains_key(part));
-        conditions.extend(further.map(|(part, binding)| describe(*part, binding, found.clone())));
+        conditions.extend(further.map(|(part, (binding, _))| describe(*part, binding, found.clone())));
     }
     let keys = match (&conditions[..], pattern.len()) {
         ([], 0) => "the only key".to_owned(),
@@ -127,7 +131,7 @@ fn describe_obstacle(obstacle: &NarrowingObstacle, query: &AnalysedQuery, patter
         NarrowingObstacle::Condition(text) => {
             let part = |number: usize| (1..=pattern.len()).contains(&number).then(|| pattern.name(number - 1));
             let text = replace_parameters(text, |number| format!("{{{}}}", part(number).unwrap_or_default()));
-            format!("not every way to meet {} is an equality with a part of the key", Excerpt(text))
+            format!("the condition {}, or one of its arms, is no equality with a part of the key", Excerpt(text))
         }
         NarrowingObstacle::Node(kind) if kind.contains("Append") => {
             "it is joined as a partition or as a branch of a union".into()

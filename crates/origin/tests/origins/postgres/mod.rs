@@ -471,7 +471,6 @@ async fn invalid_statement_is_reported_with_its_setting() {
     let postgres = PostgresFixture::users(|config| config);
     let check = async |config: PostgresConfig| PostgresOrigin::new(config).unwrap().check().await.unwrap_err();
     let selects = [
-        ("SELECT body FROM users", "must take one parameter, $1"),
         ("SELECT body FROM users WHERE id = $1 OR id = $2", "must take one parameter, $1"),
         ("SELEC body FROM users WHERE id = $1", "syntax error at or near \"SELEC\""),
         ("SELECT bdy FROM users WHERE id = $1", "column \"bdy\" does not exist"),

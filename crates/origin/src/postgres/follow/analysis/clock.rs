@@ -8,8 +8,8 @@ use tokio_postgres::{Client, Error, types::Type};
 use super::FollowError;
 use crate::postgres::watch::{QueryTree, TYPE_PARTS, TreeNode};
 
-pub(super) const CLOCK_REMEDY: &str = "only compare a column with now(), plus or minus a constant interval of days \
-    or less, or else make the time a part of the key";
+pub(super) const CLOCK_REMEDY: &str = "only compare a plain column with now(), plus or minus a literal interval without \
+    months, as in created_at > now() - interval '30 days', or else make the time a part of the key";
 
 /// The values of dates and times that depend on when they are parsed.
 const CLOCK_WORDS: [&str; 4] = ["now", "today", "tomorrow", "yesterday"];

@@ -28,8 +28,8 @@ const MINUS_INTERVAL: u32 = 1190;
 const IS_LITTLE_ENDIAN: &str =
     "SELECT FROM pg_proc WHERE proname = 'jsonb_set' AND proargdefaults::text LIKE '%[ 1 0 %'";
 
-/// With more different rules than this, all rows of a relation count.
-const CONDITIONS_MAX: usize = 16;
+/// With more different rules than this, all rows count that meet what those have in common.
+const CONDITIONS_MAX: usize = 8;
 
 /// The lifetimes, in seconds, that are tried for an interval in days. No zone changes its offset twice within the longest.
 const STEADY_TIMES: &str = "'{0, 1, 60, 3600, 86400}'::int[]";
@@ -89,8 +89,9 @@ impl Deadlines {
             let (relation, column) = relations.readable_column(deadline.relation, deadline.column)?;
             let own_rules = rules.iter().filter(|rule| relations.is_part_of(rule.table, deadline.relation));
             let mut conditions = BTreeSet::from_iter(own_rules.map(Rule::to_sql));
-            if !(1..=CONDITIONS_MAX).contains(&conditions.len()) || conditions.contains("true") {
-                conditions = ["true".to_owned()].into();
+            let common = conditions.iter().cloned().reduce(|common, next| &common & &next).unwrap_or_default();
+            if !(1..=CONDITIONS_MAX).contains(&conditions.len()) || conditions.contains(&common) {
+                conditions = [common].into();
             }
             terms.extend(conditions.iter().map(|condition| deadline.time_to_next_row(relation, column, condition)));
             terms.extend(deadline.time_to_next_jump());
@@ -141,11 +142,15 @@ impl Deadline {
         format!("({now} + ({days} * interval '1 day' + {micros} * interval '1 microsecond'))")
     }
 
-    fn time_to_next_row(&self, relation: &str, column: &str, condition: &str) -> String {
+    /// A local time that a change of the zone's offset skips counts as later than those just after it. So it is also read with
+    /// the offset that applies some hours later.
+    fn time_to_next_row(&self, relation: &str, column: &str, conditions: &BTreeSet<String>) -> String {
         let (column, boundary) = (escape_identifier(column), self.boundary_at("now()"));
+        let conditions = String::from_iter(conditions.iter().map(|condition| format!(" AND {condition}")));
         format!(
-            "(SELECT extract(epoch FROM min(t.{column}::timestamptz)) - extract(epoch FROM {boundary}) \
-            FROM {relation} t WHERE t.{column} >= {boundary} AND {condition})"
+            "(SELECT extract(epoch FROM least(next::timestamptz, (next + interval '3h')::timestamptz - interval '3h')) \
+            - extract(epoch FROM {boundary}) \
+            FROM (SELECT min(t.{column}) FROM {relation} t WHERE t.{column} >= {boundary}{conditions}) AS it (next))"
         )
     }
 

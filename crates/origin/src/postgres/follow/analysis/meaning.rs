@@ -57,9 +57,10 @@ impl Meaning {
         })
     }
 
-    /// Returns a hash that all nodes have for meanings of which one continues the other.
+    /// Returns a hash of all that the rules depend on, which is the same on all nodes.
     pub(super) fn id(&self) -> u64 {
-        self.tree ^ crc_64(self.dependencies.as_bytes())
+        let facts = self.unique_indexes.iter().chain([&self.dependencies]).map(String::as_str);
+        self.tree ^ crc_64(Vec::from_iter(facts).join("\n").as_bytes())
     }
 
     /// Returns whether the values and the rules from the time of the `earlier` meaning still hold.

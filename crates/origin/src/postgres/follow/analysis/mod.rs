@@ -213,7 +213,7 @@ impl Analyser {
         let shape = QueryShape {
             tables: &Vec::from_iter(tables.values().map(|table| &table.shape)),
             parts: &Vec::from_iter(statement.params().iter().map(|it| types.of_part(it))),
-            casts: &types.casts,
+            known: &types.known,
             subqueries: &tree.subquery_columns(),
         };
         let rules = planning::derive_rules(client, &self.select, shape).await?;

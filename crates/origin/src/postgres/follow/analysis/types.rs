@@ -8,7 +8,7 @@ use tokio_postgres::{
 };
 
 use crate::postgres::{
-    follow::rules::{Comparable, KnownCasts, PartShape},
+    follow::rules::{Comparable, KnownOperations, PartShape},
     watch::QueryTree,
 };
 
@@ -20,16 +20,18 @@ const BASE_TYPES: &str = "
         typname = 'citext' AND EXISTS (SELECT FROM pg_extension WHERE extname = 'citext' AND extnamespace = typnamespace)
     FROM chain JOIN pg_type ON oid = base WHERE typtype <> 'd'";
 
-/// A plan prints a user's operator, function or cast like the built-in one that it hides. Returns the types of each, and
+/// A plan prints a user's operator or cast like the built-in one that it hides. Returns the types of each, and
 /// whether it is a cast.
 const LOOK_ALIKES: &str = "
     SELECT oprleft, oprright, false FROM pg_operator JOIN pg_proc ON pg_proc.oid = oprcode
         WHERE pg_operator.oid >= 16384 AND oprname IN ('=', '<>') AND prosrc NOT IN ('citext_eq', 'citext_ne')
-    UNION SELECT id, id, false FROM pg_proc,
-        LATERAL (SELECT CASE proname WHEN 'cardinality' THEN 'int4'::regtype::oid ELSE proargtypes[0] END) AS it (id)
-        WHERE oid >= 16384 AND pronargs > 0 AND proname IN ('lower', 'upper', 'min', 'max', 'cardinality')
-            AND (SELECT typname FROM pg_type WHERE oid = id) <> 'citext'
     UNION SELECT castsource, casttarget, true FROM pg_cast WHERE oid >= 16384 AND castmethod = 'f'";
+
+/// The same goes for a function, if it is among the functions `$1`, or may be in the body of one that the planner inlines.
+const HAS_LOOK_ALIKE_FUNCTION: &str = "
+    SELECT FROM pg_proc AS alike JOIN pg_proc AS called ON called.oid = ANY($1) AND called.oid >= 16384
+        AND (called.oid = alike.oid OR called.prolang = (SELECT oid FROM pg_language WHERE lanname = 'sql'))
+    WHERE alike.oid >= 16384 AND alike.proname IN ('lower', 'upper', 'min', 'max', 'cardinality') LIMIT 1";
 
 const HAS_LOOSE_COLLATION: &str = "SELECT FROM pg_collation WHERE oid = ANY($1) AND NOT collisdeterministic LIMIT 1";
 
@@ -52,7 +54,7 @@ const BUILT_IN: [(Type, Comparable); 9] = [
 pub(super) struct QueryTypes {
     /// A row type is left out, because `IS NULL` looks at its fields.
     by_oid: HashMap<u32, Comparable>,
-    pub(super) casts: KnownCasts,
+    pub(super) known: KnownOperations,
 }
 
 impl QueryTypes {
@@ -75,10 +77,12 @@ impl QueryTypes {
                 _ => BUILT_IN.iter().find(|(it, _)| it.oid() == base).map_or(Comparable::Other, |(_, it)| *it),
             };
             types.by_oid.insert(row.try_get(0)?, comparable);
-            types.casts.targets.insert(row.try_get(2)?, comparable);
+            types.known.targets.insert(row.try_get(2)?, comparable);
         }
-        // A cast from text to an enum is printed with this step.
-        types.casts.targets.insert(Type::CSTRING.name().to_owned(), Comparable::Text);
+        let functions = Vec::from_iter(tree.functions(&BTreeSet::new()));
+        let look_alike = client.query_typed_opt(HAS_LOOK_ALIKE_FUNCTION, &[(&functions, Type::OID_ARRAY)]).await?;
+        // A plan does not print `COLLATE`.
+        types.known.trusts_calls = look_alike.is_none() && tree.places_of("COLLATEEXPR").next().is_none();
 
         let mut inexact = BTreeSet::from([Comparable::Other]);
         let collations = Vec::from_iter(tree.collations());
@@ -88,14 +92,14 @@ impl QueryTypes {
         for (pair, is_cast) in look_alikes {
             match pair.map(|oid| types.of(oid)) {
                 [Some(Comparable::Text), Some(other)] | [Some(other), Some(Comparable::Text)] if is_cast => {
-                    types.casts.doubtful.insert(other);
+                    types.known.doubtful.insert(other);
                 }
                 [left, right] if !is_cast && left == right => inexact.extend(left),
                 _ => {}
             }
         }
-        types.casts.doubtful.extend(may_hide_rounding(tree).then_some(Comparable::Integer));
-        types.casts.targets.retain(|_, comparable| !inexact.contains(comparable));
+        types.known.doubtful.extend(may_hide_rounding(tree).then_some(Comparable::Integer));
+        types.known.targets.retain(|_, comparable| !inexact.contains(comparable));
         types.by_oid.values_mut().filter(|it| inexact.contains(it)).for_each(|it| *it = Comparable::Other);
         Ok(types)
     }

@@ -5,16 +5,13 @@
 use std::collections::{BTreeSet, HashMap};
 
 use super::{
-    condition::{Condition, Term, conjuncts},
+    condition::{ARMS_MAX, Condition, Term, conjuncts},
     operands::{Operand, OperandValue, PlanNames, ScanId},
     plan::{NodeId, ROW_WISE},
     rule::{AcceptedValues, Binding, Bindings, BoundTo, NarrowingObstacle, RowTest},
     shapes::Comparable,
 };
 use crate::sql::replace_parameters;
-
-/// How many arms a scan may have. A condition that would add more is left out.
-pub(super) const ARMS_MAX: usize = 64;
 
 const SCAN_CONDITIONS: [&str; 3] = ["Index Cond", "Recheck Cond", "Filter"];
 const JOIN_CONDITIONS: [&str; 3] = ["Hash Cond", "Merge Cond", "Join Filter"];
@@ -94,6 +91,18 @@ impl Arm {
         }
         both
     }
+
+    /// Returns an arm that holds whenever this one or the other does.
+    pub(super) fn or(mut self, other: &Self) -> Self {
+        self.tests.retain(|test| other.tests.contains(test));
+        self.links.retain(|link| other.links.contains(link));
+        self.bound.retain(|part, binding| other.bound.get(part) == Some(binding));
+        self
+    }
+
+    fn is_selective(&self) -> bool {
+        !self.links.is_empty() || self.bound.values().any(|binding| !binding.is_coarse())
+    }
 }
 
 /// Returns the arms in which one of each list holds, or `first` if they are too many.
@@ -101,10 +110,15 @@ fn multiply(first: Vec<Arm>, second: &[Arm]) -> Vec<Arm> {
     if first.len() * second.len() > ARMS_MAX {
         return first;
     }
-    let mut product = Vec::new();
+    let mut product = Vec::<Arm>::new();
     for arm in first.iter().flat_map(|one| second.iter().map(|other| one.and(other))) {
-        if !product.contains(&arm) {
-            product.push(arm);
+        // Arms that lead to the same keys would repeat each other's lookups.
+        let is_twin = |other: &&mut Arm| {
+            other.bound == arm.bound && other.links == arm.links && arm.is_selective() || **other == arm
+        };
+        match product.iter_mut().find(is_twin) {
+            Some(twin) => *twin = arm.or(twin),
+            None => product.push(arm),
         }
     }
     product
@@ -115,7 +129,9 @@ impl ArmReader<'_, '_> {
         let resolve = |term| self.names.resolve(term);
         let arms = match condition {
             Condition::All(all) => {
-                Some(all.iter().fold(vec![Arm::default()], |arms, it| multiply(arms, &self.read(it))))
+                let mut factors = Vec::from_iter(all.iter().map(|it| self.read(it)));
+                factors.sort_by_key(|arms| !arms.iter().all(Arm::is_selective));
+                Some(factors.iter().fold(vec![Arm::default()], |arms, factor| multiply(arms, factor)))
             }
             Condition::Any(any) => {
                 let arms = Vec::from_iter(any.iter().flat_map(|it| self.read(it)));
@@ -146,10 +162,12 @@ impl ArmReader<'_, '_> {
     }
 
     fn read_equality(&self, left: &Operand, right: &Operand) -> Option<Vec<Arm>> {
-        let is_direct = left.is_plain() && right.is_plain();
         let is_loose = left.is_loose || right.is_loose || left.compared_as.is_loose();
-        let bind = |place, source, is_element| {
-            let binding = Binding { source, comparable: left.own_type, is_loose, is_element, is_direct };
+        let bind = |place: usize, source, is_element| {
+            let ([before, after], [before_part, after_part]) = (&left.around, &right.around);
+            let any = if is_element { "ANY" } else { "" };
+            let sql = Some([before.clone(), format!("{after} = {any}({before_part}${}{after_part})", place + 1)]);
+            let binding = Binding { source, comparable: left.own_type, is_loose, is_element, sql };
             Arm { bound: [(place, binding)].into(), ..Arm::default() }
         };
         match (&left.value, &right.value) {
@@ -162,8 +180,10 @@ impl ArmReader<'_, '_> {
             }
             (_, OperandValue::Column { scan, name }) => {
                 let (column, partner_column) = (self.own_column(left)?.to_owned(), name.clone());
-                let can_link =
-                    is_direct && left.own_type.lookup_type().is_some() && self.is_partner(*scan, &right.named_through);
+                let can_link = left.is_plain()
+                    && right.is_plain()
+                    && left.own_type.lookup_type().is_some()
+                    && self.is_partner(*scan, &right.named_through);
                 let links = [ScanLink { column, partner: *scan, partner_column }].into();
                 can_link.then(|| vec![Arm { links, ..Arm::default() }])
             }
@@ -173,10 +193,9 @@ impl ArmReader<'_, '_> {
     fn read_emptiness(&self, array: &Term) -> Option<Vec<Arm>> {
         let elements = self.names.resolve(&Term::Elements(Box::new(array.clone())))?;
         let OperandValue::Part { place, .. } = elements.value else { return None };
-        let source = BoundTo::Constant("{}".to_owned());
-        let binding =
-            Binding { source, comparable: Comparable::Text, is_loose: false, is_element: false, is_direct: true };
-        (elements.own_type != Comparable::Other)
+        let (source, sql) = (BoundTo::Constant("{}".to_owned()), Some([String::new(), format!(" = ${}", place + 1)]));
+        let binding = Binding { source, comparable: Comparable::Text, is_loose: false, is_element: false, sql };
+        (elements.own_type != Comparable::Other && self.names.trusts_calls())
             .then(|| vec![Arm { bound: [(place, binding)].into(), ..Arm::default() }])
     }
 

@@ -6,6 +6,9 @@
 
 use crate::postgres::key_type::array_elements;
 
+/// How many arms a scan may have. A changed row raises a tag for each, so a condition that would add more is left out.
+pub(super) const ARMS_MAX: usize = 16;
+
 /// Is true for at least the rows that the printed condition lets pass.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) enum Condition {
@@ -37,8 +40,8 @@ pub(super) enum Term {
         column: usize,
     },
     Cast(Box<Self>, String),
-    /// The result of `lower` or `upper`.
-    Folded(Box<Self>),
+    /// The result of `lower` or `upper`, with that name.
+    Folded(&'static str, Box<Self>),
     /// The result of `min` or `max`.
     Extreme(Box<Self>),
     /// The elements of an array.
@@ -133,7 +136,7 @@ fn parse_elements(array: &str) -> Option<Vec<Term>> {
 /// Parses what stands between `CASE` and `END`.
 fn parse_case(text: &str) -> Option<Condition> {
     let [whens, last] = split(text, " ELSE ")?[..] else { return None };
-    let whens = split(whens.strip_prefix("WHEN ")?, " WHEN ")?;
+    let whens = split(whens.strip_prefix("WHEN ")?, " WHEN ").filter(|whens| whens.len() < ARMS_MAX)?;
     let (mut arms, mut passed) = (Vec::new(), Vec::new());
     for when in whens {
         let [test, result] = split(when, " THEN ")?[..] else { return None };
@@ -148,7 +151,9 @@ fn parse_case(text: &str) -> Option<Condition> {
 
 impl Term {
     pub(super) fn parse(text: &str) -> Option<Self> {
-        let call = |names: [&str; 2]| names.into_iter().find_map(|name| within(text, name, ")"));
+        let call = |names: [&'static str; 2]| {
+            names.into_iter().find_map(|name| Some((name, within(text.strip_prefix(name)?, "(", ")")?)))
+        };
         let constant =
             |text: String, type_name: &str| Self::Constants { texts: vec![text], type_name: type_name.into() };
         Some(match text {
@@ -160,8 +165,10 @@ impl Term {
                 Some(inner) => Self::Cast(Box::new(Self::parse(inner)?), type_name.to_owned()),
                 None => constant(parse_string(operand)?, type_name),
             },
-            _ if let Some(argument) = call(["lower(", "upper("]) => Self::Folded(Box::new(Self::parse(argument)?)),
-            _ if let Some(argument) = call(["min(", "max("]) => Self::Extreme(Box::new(Self::parse(argument)?)),
+            _ if let Some((name, argument)) = call(["lower", "upper"]) => {
+                Self::Folded(name, Box::new(Self::parse(argument)?))
+            }
+            _ if let Some((_, argument)) = call(["min", "max"]) => Self::Extreme(Box::new(Self::parse(argument)?)),
             _ if let Some(number) = text.strip_prefix('$') => Self::Parameter(number.parse().ok()?),
             _ if text.starts_with('(') => parse_subquery(text)?,
             _ => {
@@ -252,7 +259,7 @@ mod tests {
             Term::Constants { texts, .. } => format!("'{}'", texts.join("|")),
             Term::Subquery { name, column } => format!("{name}#{column}"),
             Term::Cast(term, type_name) => format!("{}::{type_name}", show_term(term)),
-            Term::Folded(term) => format!("fold {}", show_term(term)),
+            Term::Folded(_, term) => format!("fold {}", show_term(term)),
             Term::Extreme(term) => format!("extreme {}", show_term(term)),
             Term::Elements(term) => format!("{}[]", show_term(term)),
         }

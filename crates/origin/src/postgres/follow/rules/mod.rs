@@ -31,18 +31,19 @@ use std::collections::{BTreeSet, HashSet, VecDeque};
 use serde_json::Value as Json;
 
 use self::{
-    arms::{ARMS_MAX, Arm, ScanLink},
+    arms::{Arm, ScanLink},
+    condition::ARMS_MAX,
     operands::{PlanNames, ScanId},
     plan::Plan,
     rule::LookupStep,
 };
 pub(super) use self::{
     rule::{Binding, BoundTo, Lookup, NarrowingObstacle, Rule},
-    shapes::{Comparable, KnownCasts, PartShape, QueryShape, TableShape},
+    shapes::{Comparable, KnownOperations, PartShape, QueryShape, TableShape},
 };
 
-/// How many rules a scan may get from the arms of its partners. Beyond that, it does without a lookup.
-const RULES_MAX: usize = 256;
+/// How many rules a scan may get from the arms of its partners. Beyond that, it keeps only what its own have in common.
+const RULES_MAX: usize = 32;
 
 /// Why a plan yields no rules. The message completes "the query …".
 #[derive(PartialEq, Eq, Debug, thiserror::Error)]
@@ -140,8 +141,13 @@ impl Derivation<'_> {
     fn look_up(&mut self, own: ScanId, partner: ScanId) -> bool {
         let partner_rules = self.scans[partner].rule_count.filter(|_| self.names.scans[partner].1.is_readable);
         let Scan { arms, lookups, rule_count, .. } = &mut self.scans[own];
-        if rule_count.is_some() || partner_rules.is_none_or(|count| count * arms.len() > RULES_MAX) {
-            return false;
+        let Some(partner_rules) = partner_rules.filter(|_| rule_count.is_none()) else { return false };
+        if partner_rules * arms.len() > RULES_MAX {
+            let common = arms.iter().cloned().reduce(|common, arm| common.or(&arm));
+            let Some(common) = common.filter(|it| it.links.iter().any(|link| link.partner == partner)) else {
+                return false;
+            };
+            (*arms, *lookups) = (vec![common], vec![None]);
         }
         let mut has_new = false;
         for (arm, lookup) in arms.iter().zip(lookups).filter(|(_, lookup)| lookup.is_none()) {
@@ -184,10 +190,15 @@ impl Derivation<'_> {
     fn ways_through<'scans>(&'scans self, link: Option<&'scans ScanLink>) -> Vec<Vec<LookupStep<'scans>>> {
         let Some(ScanLink { column: from, partner, partner_column: column }) = link else { return vec![Vec::new()] };
         let (Scan { arms, lookups, .. }, table) = (&self.scans[*partner], self.names.scans[*partner].1);
+        let bound_columns =
+            BTreeSet::from_iter(arms.iter().flat_map(|arm| arm.bound.values()).filter_map(Binding::column));
         let mut ways = Vec::new();
         for (arm, next) in arms.iter().zip(lookups) {
             for mut steps in self.ways_through(next.as_ref()) {
-                steps.insert(0, LookupStep { from, table, column, bound: &arm.bound });
+                steps.insert(
+                    0,
+                    LookupStep { from, table, column, bound: &arm.bound, bound_columns: bound_columns.clone() },
+                );
                 ways.push(steps);
             }
         }
@@ -201,7 +212,9 @@ fn bind_through(arm: &Arm, link: &ScanLink, partner_arms: &[Arm]) -> Option<Vec<
         _ if arm.bound.contains_key(part) => None,
         BoundTo::Column(name) if *name != link.partner_column => None,
         BoundTo::Column(_) => {
-            Some((*part, Binding { source: BoundTo::Column(link.column.clone()), ..binding.clone() }))
+            // The two columns may have different collations, and so fold their case differently.
+            let sql = binding.sql.clone().filter(|[before, _]| before.chars().all(|char| char == '('));
+            Some((*part, Binding { source: BoundTo::Column(link.column.clone()), sql, ..binding.clone() }))
         }
         BoundTo::Constant(_) => Some((*part, binding.clone())),
     };

@@ -39,6 +39,8 @@ pub(super) struct Operand {
     pub(super) named_through: Vec<NodeId>,
     /// Whether it is the result of a subquery in an expression.
     is_subquery: bool,
+    /// The SQL before and after `value` that computes what is compared.
+    pub(super) around: [String; 2],
 }
 
 #[derive(Clone, PartialEq, Eq)]
@@ -64,7 +66,13 @@ impl Operand {
             is_loose: false,
             named_through: Vec::new(),
             is_subquery: false,
+            around: [String::new(), String::new()],
         }
+    }
+
+    fn inside(self, before: &str, after: &str) -> Self {
+        let [inner_before, inner_after] = &self.around;
+        Self { around: [format!("{before}{inner_before}"), format!("{inner_after}{after}")], ..self }
     }
 
     /// Returns whether the value is compared as it is.
@@ -100,6 +108,10 @@ impl<'input> PlanNames<'input> {
         self.shape.parts.len()
     }
 
+    pub(super) const fn trusts_calls(&self) -> bool {
+        self.shape.known.trusts_calls
+    }
+
     /// Returns the place of the part of the key that has this number in the plan.
     pub(super) fn part(&self, number: usize) -> Option<usize> {
         let place = number.checked_sub(self.first_parameter).filter(|place| *place < self.part_count());
@@ -119,18 +131,22 @@ impl<'input> PlanNames<'input> {
             Term::Subquery { name, column } => self.resolve_subquery(self.plan.subplan(name)?, *column),
             Term::Constants { texts, type_name } => {
                 // How a date is printed depends on a setting.
-                let comparable = self.shape.casts.targets.get(type_name).filter(|it| **it != Comparable::Date)?;
+                let comparable = self.shape.known.targets.get(type_name).filter(|it| **it != Comparable::Date)?;
                 Some(Operand::new(OperandValue::Constants(texts.clone()), *comparable))
             }
             Term::Cast(argument, type_name) => {
                 // What is cast may be the result of `EXISTS` or `ARRAY`, and so no value of the subquery's column.
                 let operand = self.resolve(argument).filter(|it| !it.is_subquery)?;
-                let (compared_as, is_loose) = self.shape.casts.apply(operand.compared_as, type_name)?;
-                Some(Operand { compared_as, is_loose: is_loose || operand.is_loose, ..operand })
+                let (compared_as, is_loose) = self.shape.known.apply(operand.compared_as, type_name)?;
+                let brackets =
+                    if matches!(operand.value, OperandValue::Part { is_element: true, .. }) { "[]" } else { "" };
+                let operand = Operand { compared_as, is_loose: is_loose || operand.is_loose, ..operand };
+                Some(operand.inside("(", &format!(")::{type_name}{brackets}")))
             }
-            Term::Folded(argument) => {
+            Term::Folded(..) | Term::Extreme(_) if !self.trusts_calls() => None,
+            Term::Folded(function, argument) => {
                 let operand = self.resolve(argument).filter(|it| it.compared_as == Comparable::Text)?;
-                Some(Operand { is_loose: true, ..operand })
+                Some(Operand { is_loose: true, ..operand }.inside(&format!("{function}("), ")"))
             }
             Term::Extreme(argument) => self
                 .resolve(argument)

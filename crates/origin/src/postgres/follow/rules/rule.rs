@@ -32,8 +32,8 @@ pub(in crate::postgres::follow) struct Binding {
     pub(in crate::postgres::follow) is_loose: bool,
     /// Whether the part is an array that contains the value.
     pub(in crate::postgres::follow) is_element: bool,
-    /// Whether a plain `=` between the source and the part holds.
-    pub(super) is_direct: bool,
+    /// The SQL before and after the source that says the same, if that is known.
+    pub(super) sql: Option<[String; 2]>,
 }
 
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
@@ -63,9 +63,11 @@ pub(in crate::postgres::follow) enum AcceptedValues {
 pub(in crate::postgres::follow) struct Lookup {
     /// The column of the changed row whose values are looked up.
     pub(in crate::postgres::follow) column: String,
-    /// Takes those values as `$1`. Each row has one of them, and then the columns of `bound`, all as text.
+    /// Takes those values as `$1`. Each row has one of them, and then some columns, all as text. Rules that differ only
+    /// in their bindings share it.
     pub(in crate::postgres::follow) sql: String,
-    pub(in crate::postgres::follow) bound: Bindings,
+    /// For each part, its binding and the place of that one's column in a row.
+    pub(in crate::postgres::follow) bound: BTreeMap<usize, (Binding, usize)>,
     /// Each table that it searches, with the column by which it does.
     pub(in crate::postgres::follow) steps: Vec<(u32, String)>,
     /// Is true if the lookup would find the key that the parameters have for the row `t`.
@@ -78,6 +80,8 @@ pub(super) struct LookupStep<'scans> {
     pub(super) table: &'scans TableShape,
     pub(super) column: &'scans str,
     pub(super) bound: &'scans Bindings,
+    /// The columns that any arm of the scan binds.
+    pub(super) bound_columns: BTreeSet<&'scans String>,
 }
 
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
@@ -105,11 +109,11 @@ impl Rule {
         self.equated_columns().chain(tested)
     }
 
-    /// Returns a condition that is true at least for the rows `t` that affect the key in the query's parameters.
-    pub(in crate::postgres::follow) fn to_sql(&self) -> String {
+    /// Returns conditions that are true at least for the rows `t` that affect the key in the query's parameters.
+    pub(in crate::postgres::follow) fn to_sql(&self) -> BTreeSet<String> {
         let tests = self.tests.iter().map(|test| test.to_sql(&format!("t.{}", escape_identifier(&test.column))));
         let lookup = self.lookup.iter().map(|lookup| lookup.finds_key.clone());
-        all_of(bindings_to_sql(&self.bound, "t").chain(tests).chain(lookup))
+        bindings_to_sql(&self.bound, "t").chain(tests).chain(lookup).collect()
     }
 }
 
@@ -171,6 +175,7 @@ impl Lookup {
         let column = |step: usize, name: &str| format!("t{step}.{}", escape_identifier(name));
         let first = steps.first()?;
         let (mut tables, mut found, mut conditions) = (String::new(), BTreeMap::new(), Vec::new());
+        let mut selected = Vec::new();
         for (place, step) in steps.iter().enumerate() {
             tables += &match place.checked_sub(1) {
                 None => format!("ONLY {} t0", step.table.name),
@@ -180,22 +185,23 @@ impl Lookup {
                 }
             };
             for (part, binding) in step.bound {
-                found.entry(*part).or_insert((place, binding));
+                let earlier = step.bound_columns.iter().take_while(|name| Some(**name) < binding.column()).count();
+                found.entry(*part).or_insert_with(|| (binding.clone(), 1 + selected.len() + earlier));
             }
+            selected.extend(step.bound_columns.iter().map(|name| format!(", {}", as_part(&column(place, name)))));
             conditions.extend(bindings_to_sql(step.bound, &format!("t{place}")));
         }
         let (searched, sql_type) = (column(0, first.column), first.table.comparable.get(first.column)?.lookup_type()?);
-        let parts = found.values().filter_map(|(place, binding)| Some(column(*place, binding.column()?)));
-        let parts = String::from_iter(parts.map(|column| format!(", {}", as_part(&column))));
+        let parts = selected.concat();
         conditions.push(format!("{searched} = t.{}", escape_identifier(first.from)));
         Some(Self {
             column: first.from.to_owned(),
             sql: format!(
                 "SELECT DISTINCT {searched}::text{parts} FROM {tables} WHERE {searched} = ANY($1::{sql_type}[])"
             ),
-            bound: found.into_iter().map(|(part, (_, binding))| (part, binding.clone())).collect(),
+            bound: found,
             steps: steps.iter().map(|step| (step.table.oid, step.column.to_owned())).collect(),
-            finds_key: format!("EXISTS (SELECT FROM {tables} WHERE {})", all_of(conditions.into_iter())),
+            finds_key: format!("EXISTS (SELECT FROM {tables} WHERE {})", conditions.join(" AND ")),
         })
     }
 }
@@ -206,15 +212,11 @@ pub(super) fn as_part(column: &str) -> String {
 }
 
 fn bindings_to_sql(bound: &Bindings, alias: &str) -> impl Iterator<Item = String> {
-    bound.iter().filter(|(_, binding)| binding.is_direct).map(move |(place, binding)| {
-        let source = match &binding.source {
-            BoundTo::Column(name) => format!("{alias}.{}", escape_identifier(name)),
-            BoundTo::Constant(text) => escape_literal(text),
-        };
-        format!("{source} = {}(${})", if binding.is_element { "ANY" } else { "" }, place + 1)
+    bound.values().filter_map(move |binding| {
+        let [before, after] = binding.sql.as_ref()?;
+        Some(match &binding.source {
+            BoundTo::Column(name) => format!("{before}{alias}.{}{after}", escape_identifier(name)),
+            BoundTo::Constant(text) => format!("{before}{}{after}", escape_literal(text)),
+        })
     })
-}
-
-fn all_of(conditions: impl Iterator<Item = String>) -> String {
-    conditions.reduce(|all, next| format!("{all} AND {next}")).unwrap_or_else(|| "true".to_owned())
 }

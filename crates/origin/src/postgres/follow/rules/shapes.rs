@@ -35,16 +35,18 @@ impl Comparable {
     }
 }
 
-/// The casts whose effect is known.
+/// The casts and functions whose effect is known.
 #[derive(Default)]
-pub(in crate::postgres::follow) struct KnownCasts {
+pub(in crate::postgres::follow) struct KnownOperations {
     /// The types by the names that a plan has for them. A domain is left out, because a cast to it may cut a text short.
     pub(in crate::postgres::follow) targets: HashMap<String, Comparable>,
     /// The types for which a printed cast may stand for more than a change of the type.
     pub(in crate::postgres::follow) doubtful: BTreeSet<Comparable>,
+    /// Whether `lower`, `upper`, `min`, `max` and `cardinality` are the built-in ones, with the collations of their arguments.
+    pub(in crate::postgres::follow) trusts_calls: bool,
 }
 
-impl KnownCasts {
+impl KnownOperations {
     /// Returns the type of a cast's result, and whether that has only the same loose spelling as the argument.
     pub(super) fn apply(&self, from: Comparable, type_name: &str) -> Option<(Comparable, bool)> {
         use Comparable::{Citext, Enum, Padded, Text, Uuid};
@@ -87,7 +89,7 @@ pub(in crate::postgres::follow) struct PartShape {
 pub(in crate::postgres::follow) struct QueryShape<'all> {
     pub(in crate::postgres::follow) tables: &'all [&'all TableShape],
     pub(in crate::postgres::follow) parts: &'all [PartShape],
-    pub(in crate::postgres::follow) casts: &'all KnownCasts,
+    pub(in crate::postgres::follow) known: &'all KnownOperations,
     /// The alias of each subquery and of each use of a CTE, with the names of its columns.
     pub(in crate::postgres::follow) subqueries: &'all [(&'all str, &'all [String])],
 }

@@ -46,12 +46,12 @@ fn rules_with(plan: &Json, tables: &[TableShape]) -> Result<Vec<Rule>, PlanError
     let parts = [(Integer, false), (Text, false), (Other, false), (Integer, true)];
     let parts = parts.map(|(comparable, is_array)| PartShape { comparable, is_array });
     let targets = [("integer", Integer), ("text", Text), ("citext", Citext)].map(|(name, it)| (name.to_owned(), it));
-    let casts = KnownCasts { targets: targets.into(), doubtful: BTreeSet::new() };
+    let casts = KnownOperations { targets: targets.into(), doubtful: BTreeSet::new(), trusts_calls: true };
     let columns = ["x", "y"].map(str::to_owned);
     let subqueries = [("sub", &columns[..]), ("twice", &columns[..]), ("twice_1", &columns[1..])];
     derive(
         plan,
-        QueryShape { tables: &Vec::from_iter(tables), parts: &parts, casts: &casts, subqueries: &subqueries },
+        QueryShape { tables: &Vec::from_iter(tables), parts: &parts, known: &casts, subqueries: &subqueries },
         1,
     )
 }
@@ -114,12 +114,34 @@ fn each_arm_has_a_rule_of_its_own() {
     }
 }
 
+fn optional(column: &str, part: u8) -> String {
+    format!("((${part} = 0) OR ({column} = ${part}))")
+}
+
 #[test]
-fn condition_with_too_many_arms_is_left_out() {
+fn condition_with_too_many_arms_is_left_out_and_a_selective_one_last() {
     let list = |column| Vec::from_iter((0..9).map(|number| format!("(a.{column} = {number})"))).join(" OR ");
-    let filter = format!("(({}) AND ({}) AND (a.code = $2))", list("id"), list("ref"));
-    let rules = rules(&scan("a", &filter)).unwrap();
-    assert!(rules.len() == 9 && rules.iter().all(|rule| rule.bound.len() == 1 && rule.tests.len() == 1), "{rules:?}");
+    let filter = format!("(({}) AND ({}) AND ((a.id = $1) OR (a.ref = $1)))", list("id"), list("ref"));
+    assert_eq!(rule_of_a(&scan("a", &filter)), "id=$1 | ref=$1");
+}
+
+#[test]
+fn arms_that_differ_only_in_their_tests_share_a_rule() {
+    let plan = join("Inner", LINKED, scan("a", "(((a.id IS NULL) OR (a.id = 1)) AND (a.code IS NULL))"), bound_b());
+    assert_eq!(rule_of_a(&plan), "code IS NULL lookup of ref");
+}
+
+#[test]
+fn lookups_for_many_arms_are_kept_and_share_a_statement() {
+    let texts = |alias| {
+        format!("(({alias}.code = $2) OR (lower({alias}.code) = $2) OR (({alias}.mail)::text = $2) OR ($2 = ''::text))")
+    };
+    let partner = scan("b", &format!("({} AND {} AND (b.ref = ANY ($4)))", optional("b.ref", 1), texts("b")));
+    let own = scan("a", &format!("({} AND {})", optional("a.id", 1), texts("a")));
+    let rules = rules(&join("Inner", LINKED, own, partner)).unwrap();
+    let lookups = Vec::from_iter(rules.iter().filter(|rule| rule.table == 1).map(|rule| rule.lookup.as_ref().unwrap()));
+    assert!(lookups.len() == 8 && lookups.iter().all(|lookup| lookup.sql == lookups[0].sql), "{lookups:#?}");
+    assert_eq!(lookups[0].bound[&3].1, 3, "after the searched column, the code and the mail");
 }
 
 #[test]
@@ -314,11 +336,11 @@ fn lookup_continues_with_the_rule_of_its_partner() {
     let inner = join("Inner", "(b.ref = c.id)", scan("b", "(b.code = $2)"), scan("c", "(c.ref = $1)"));
     let rules = rules(&join("Inner", LINKED, scan("a", ""), inner)).unwrap();
     let lookup = rules[0].lookup.as_ref().unwrap();
-    let [first, second] = [r#"t1."ref""#, r#"t0."code""#].map(as_part);
+    let [first, second] = [r#"t0."code""#, r#"t1."ref""#].map(as_part);
     let expected = format!(
         r#"SELECT DISTINCT t0."id"::text, {first}, {second} FROM ONLY b t0 JOIN ONLY c t1 ON t1."id" = t0."ref" WHERE t0."id" = ANY($1::bigint[])"#
     );
-    assert_eq!((&lookup.sql, Vec::from_iter(lookup.bound.keys())), (&expected, vec![&0, &1]));
+    assert_eq!((&lookup.sql, Vec::from_iter(lookup.bound.values().map(|it| it.1))), (&expected, vec![2, 1]));
 }
 
 #[test]

@@ -69,7 +69,6 @@ impl<'feed> Lookups<'feed> {
 
 /// Returns `None` if a column is NULL, and so matches no key.
 fn read_parts(row: &Row, lookup: &Lookup) -> Result<Option<KnownParts>, Error> {
-    let texts = (1..row.len()).map(|column| row.try_get(column)).collect::<Result<Vec<Option<&str>>, _>>()?;
-    let mut texts = texts.into_iter();
-    Ok(lookup.bound.iter().map(|(part, binding)| Some((*part, binding.value(|_| texts.next()?)?))).collect())
+    let texts = (0..row.len()).map(|column| row.try_get(column)).collect::<Result<Vec<Option<&str>>, _>>()?;
+    Ok(lookup.bound.iter().map(|(part, (binding, column))| Some((*part, binding.value(|_| texts[*column])?))).collect())
 }

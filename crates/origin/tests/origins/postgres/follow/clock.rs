@@ -4,9 +4,9 @@ use super::*;
 
 const SESSIONS: &str = "
     CREATE TABLE users (id int PRIMARY KEY, team int);
-    CREATE TABLE sessions (id int PRIMARY KEY, owner int, ends timestamptz, local timestamp, closed bool);
+    CREATE TABLE sessions (id int PRIMARY KEY, owner int, ends timestamptz, local timestamp, closed bool, name text);
     INSERT INTO users VALUES (1, 7), (2, 8);
-    INSERT INTO sessions SELECT id, owner, now() + hours * interval '1 hour', now() + hours * interval '1 hour', id = 5
+    INSERT INTO sessions SELECT id, owner, now() + hours * interval '1 hour', now() + hours * interval '1 hour', id = 5, 'U' || owner
         FROM (VALUES (1, 1, -9), (2, 1, 5), (3, 1, 8), (4, 2, 2), (5, 1, 1)) AS rows (id, owner, hours);
     INSERT INTO sessions VALUES (6, 3, 'infinity', 'infinity', false);
     CREATE VIEW open_sessions AS SELECT * FROM sessions WHERE NOT closed;
@@ -34,6 +34,8 @@ async fn value_lasts_until_a_row_that_can_affect_its_key_crosses_the_boundary() 
         ("SELECT id FROM open_sessions WHERE owner = $1 AND ends <= now() - interval '12 hours'", "1", Some(3)),
         ("SELECT id FROM open_sessions WHERE owner = $1 AND ends <= now() - interval '1 day'", "1", Some(15)),
         ("SELECT id FROM open_sessions WHERE owner = ANY($1) AND ends > now() + interval '6 hours'", "{1,2}", Some(2)),
+        ("SELECT id FROM sessions WHERE lower(name) = lower($1) AND ends > now()", "u2", Some(2)),
+        ("SELECT id FROM sessions WHERE name::varchar = ANY($1::varchar[]) AND ends > now()", "{U2}", Some(2)),
         ("SELECT ends > now() FROM sessions JOIN users ON users.id = owner WHERE team = $1", "8", Some(2)),
         ("SELECT count(*) FILTER (WHERE ends > now()) FROM open_sessions", "all", Some(2)),
         ("SELECT id FROM sessions WHERE owner = $1 AND ends > now()", "3", None),
@@ -91,6 +93,21 @@ async fn node_that_has_another_analysis_than_the_decoder_caches_nothing() {
 
 #[tokio::test]
 #[ignore = "needs postgres"]
+async fn dropped_unique_index_changes_which_rows_limit_a_value() {
+    let (server, admin) = start_with(SESSIONS);
+    let select =
+        "SELECT count(*) FROM sessions own LEFT JOIN sessions other ON other.id = own.owner AND other.ends > now()
+        WHERE own.id = $1";
+    admin.run("ALTER TABLE sessions REPLICA IDENTITY FULL; CREATE UNIQUE INDEX later ON sessions (id)");
+    admin.run("ALTER TABLE sessions DROP CONSTRAINT sessions_pkey");
+    let with_index = Feed::of(&origin(&server.url(), select)).await.unwrap();
+    admin.run("DROP INDEX later");
+    let without_index = Feed::of(&origin(&server.url(), select)).await.unwrap();
+    assert_ne!(with_index.subscription.server, without_index.subscription.server);
+}
+
+#[tokio::test]
+#[ignore = "needs postgres"]
 async fn other_uses_of_the_clock_are_refused() {
     let (server, admin) = start_with(SESSIONS);
     admin.run(
@@ -109,7 +126,7 @@ async fn other_uses_of_the_clock_are_refused() {
     ] {
         let select = format!("SELECT 1 FROM {table} WHERE owner = $1 AND {condition}");
         let error = origin(&server.url(), &select).check().await.unwrap_err();
-        assert!(error.message().contains("only compare a column with now()"), "{select}: {error}");
+        assert!(error.message().contains("only compare a plain column with now()"), "{select}: {error}");
     }
     let select = "SELECT id FROM open_sessions WHERE owner = $1 AND ends > now()";
     let error = origin(&url_of(&server, "reader"), select).check().await.unwrap_err();

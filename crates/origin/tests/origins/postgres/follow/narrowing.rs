@@ -112,6 +112,7 @@ async fn change_that_cannot_matter_invalidates_nothing() {
 #[ignore = "needs postgres"]
 async fn function_or_cast_that_only_looks_like_a_built_in_one_narrows_nothing() {
     let (server, admin) = start_with(FORUM);
+    admin.run("CREATE FUNCTION upper(int) RETURNS int RETURN 1; CREATE FUNCTION max(varchar) RETURNS int RETURN 1");
     for (select, migration) in [
         (
             "SELECT id FROM posts WHERE stage = $1::text::stage",
@@ -134,7 +135,7 @@ async fn function_or_cast_that_only_looks_like_a_built_in_one_narrows_nothing() 
 async fn explanation_names_what_keeps_a_table_from_narrowing() {
     let (server, _admin) = start_with(FORUM);
     for (select, expected) in [
-        ("SELECT id FROM posts WHERE pinned AND title LIKE $1", "to meet (posts.title ~~ {id}) is an equality"),
+        ("SELECT id FROM posts WHERE pinned AND title LIKE $1", "the condition (posts.title ~~ {id}),"),
         (
             "SELECT 1 FROM users JOIN (TABLE posts LIMIT 3) x ON author = users.id WHERE team = $1",
             "the plan's step Limit",
