@@ -159,7 +159,7 @@ impl QueryFeed for FakeQuery {
                 let Err(error) = query.report(&subscription, sink).await;
                 error
             });
-            Ok(QuerySubscription { server: 1, stream, end })
+            Ok(QuerySubscription { stream, end })
         })
     }
 
@@ -173,6 +173,10 @@ impl QueryFeed for FakeQuery {
 }
 
 impl QueryStream for FakeSubscription {
+    fn server(&self) -> u64 {
+        1
+    }
+
     fn decode(&self) {
         self.is_decoding.send_replace(true);
     }

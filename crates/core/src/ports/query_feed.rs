@@ -55,8 +55,6 @@ pub struct FeedProgress {
 
 /// A live subscription to the changes that affect one query.
 pub struct QuerySubscription {
-    /// Identifies the database, the run of its server, and whatever else all nodes must agree on to cache a result.
-    pub server: u64,
     /// The query's share of its node's stream.
     pub stream: Arc<dyn QueryStream>,
     /// Returns why the query can't be followed any more. Dropping it ends the subscription.
@@ -68,6 +66,9 @@ pub struct QuerySubscription {
 /// A new stream *stands by*: it reports no changes, and only keeps its place in the database's log. Once it *decodes*, it
 /// reports every commit since the subscription that it has not been told to skip.
 pub trait QueryStream: Send + Sync {
+    /// Identifies the database, the run of its server, and whatever else all nodes must agree on to cache the query's results.
+    fn server(&self) -> u64;
+
     /// Makes the stream decode from now on, for all its queries.
     fn decode(&self);
 
@@ -99,7 +100,7 @@ pub trait QueryFeed: Send + Sync + 'static {
     /// Says what a pending subscription is waiting for, if it has been held up.
     fn obstacle(&self) -> Option<String>;
 
-    /// Names the [server](QuerySubscription::server) whose changes are followed. The loader must not let a value from
+    /// Names the [server](QueryStream::server) whose changes are followed. The loader must not let a value from
     /// another one be cached.
     fn cache_only_from(&self, server: u64);
 

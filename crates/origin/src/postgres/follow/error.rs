@@ -19,8 +19,6 @@ pub(super) enum FollowError {
     Publication(#[from] PublicationError),
     #[error("the database has moved to another server, or has new settings")]
     Moved,
-    #[error("a migration has changed a query that reads the clock, so it is followed anew")]
-    TimedQueryChanged,
 
     // The server and its settings.
     #[error(

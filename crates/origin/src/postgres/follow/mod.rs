@@ -118,7 +118,7 @@ impl QueryFeed for QueryFollower {
     fn subscribe(&self, sink: FeedSink) -> BoxFuture<'_, Result<QuerySubscription, LoadError>> {
         Box::pin(async {
             let analysis = self.analyser.analyse(ANALYSIS_TIME_MAX).await?;
-            let (id, session, server) = (analysis.followed_id(), analysis.session, analysis.server.id);
+            let (session, server) = (analysis.session, analysis.server.id);
             self.moves.check(server).await?;
             let (stream, end) = self.feed.subscribe(self.analyser.clone(), analysis, sink).await?;
             let moved = self.moves.clone().wait_for_move(server, session);
@@ -128,7 +128,7 @@ impl QueryFeed for QueryFollower {
                     error = moved => error.into(),
                 }
             };
-            Ok(QuerySubscription { server: id, stream, end: Box::pin(end) })
+            Ok(QuerySubscription { stream, end: Box::pin(end) })
         })
     }
 

@@ -115,7 +115,7 @@ impl NodeFollower {
                 query: Some(query.id),
                 role: roles.announced(query),
                 rank: query.rank,
-                server: subscription.map_or(0, |it| it.server),
+                server: subscription.map_or(0, |it| it.stream.server()),
                 confirmed: confirmed.map(|it| now - behind_since.map_or(it.as_of, |since| since.min(it.as_of))),
                 settled: settled.map(|it| now - it.as_of),
                 position: settled.map_or(0, |it| it.position),

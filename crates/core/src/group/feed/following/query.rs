@@ -63,7 +63,6 @@ pub(super) struct ListenAttempt {
 }
 
 pub(super) struct LiveSubscription {
-    pub(super) server: u64,
     pub(super) stream: Arc<dyn QueryStream>,
     pub(super) since: Instant,
     pub(super) state: Mutex<SubscriptionState>,
@@ -207,9 +206,9 @@ impl FollowedQuery {
                 (_, None) => {}
             }
         };
-        let QuerySubscription { server, stream, end } = feed.subscribe(Arc::new(sink)).await?;
+        let QuerySubscription { stream, end } = feed.subscribe(Arc::new(sink)).await?;
         let subscription =
-            Arc::new(LiveSubscription { server, stream, since: Instant::now(), state: Mutex::default(), hazards });
+            Arc::new(LiveSubscription { stream, since: Instant::now(), state: Mutex::default(), hazards });
         live.get_or_init(|| Arc::downgrade(&subscription));
         *self.attempt.lock() = ListenAttempt { subscription: Some(subscription), ..ListenAttempt::default() };
         self.follower.ask_now.notify_one();
@@ -242,7 +241,7 @@ impl FollowedQuery {
             (FeedEvent::Current(as_of), Some(subscription)) => {
                 subscription.state.lock().as_of = Some(as_of);
                 if subscription.progress().is_some() {
-                    let (decoder, server) = (self.follower.cluster.name().clone(), subscription.server);
+                    let (decoder, server) = (self.follower.cluster.name().clone(), subscription.stream.server());
                     self.accept(Confirmation { decoder, server, as_of: self.cache.now().before(as_of.elapsed()) });
                     self.follower.progress.notify_waiters();
                 }

@@ -210,9 +210,9 @@ fn take_over_if_needed(outlooks: &[QueryOutlook<'_>]) {
     // A decoder that is leaving goes on until this node has been vouched for, so that this one can find all old rows.
     let awaits_voucher = waiting
         .iter()
-        .any(|(it, (subscription, is_vouched))| !is_vouched && it.census.has_voucher(subscription.server));
+        .any(|(it, (subscription, is_vouched))| !is_vouched && it.census.has_voucher(subscription.stream.server()));
     for (QueryOutlook { query, census, own, .. }, (subscription, is_vouched)) in waiting {
-        let knows_the_past = is_vouched || census.lacks_voucher(subscription.server, subscription.since);
+        let knows_the_past = is_vouched || census.lacks_voucher(subscription.stream.server(), subscription.since);
         if knows_the_past && !awaits_voucher && census.needs_decoder(*own, is_vouched) {
             subscription.stream.decode();
         }
@@ -226,7 +226,8 @@ impl LiveSubscription {
     /// Lets the stream skip what a decoder has reported. The decoder has *vouched* once that includes all commits
     /// from before the subscription.
     fn hear_decoder(&self, status: &QueryStatus, asked_at: Instant, up_to_date: &Arc<[Arc<str>]>) {
-        let as_of = status.settled.filter(|_| status.server == self.server).and_then(|age| asked_at.checked_sub(age));
+        let as_of =
+            status.settled.filter(|_| status.server == self.stream.server()).and_then(|age| asked_at.checked_sub(age));
         let Some(as_of) = as_of else { return };
         let mut state = self.state.lock();
         // A member that has only just caught up may lack commits that have been skipped already.

@@ -22,6 +22,8 @@ pub(super) struct StreamControl {
 /// One query's handle to its stream.
 pub(super) struct StreamShare {
     pub(super) control: Arc<StreamControl>,
+    /// The [ID](crate::postgres::follow::analysis::Analysis::followed_id) of its latest analysis.
+    pub(super) followed_id: AtomicU64,
     /// How far another node has reported the query's changes.
     pub(super) skipped: Mutex<Option<FeedProgress>>,
 }
@@ -38,6 +40,10 @@ impl StreamControl {
 }
 
 impl QueryStream for StreamShare {
+    fn server(&self) -> u64 {
+        self.followed_id.load(Ordering::Acquire)
+    }
+
     fn decode(&self) {
         self.control.is_decoding.store(true, Ordering::Release);
         self.control.has_news.notify_one();

@@ -1,6 +1,9 @@
 //! [`Subscriber`]: one query's share of a database's stream.
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    sync::{Arc, atomic::Ordering},
+    time::Duration,
+};
 
 use larder_core::internal::{FeedEvent, FeedSink, QueryHazard};
 use parking_lot::Mutex;
@@ -50,13 +53,14 @@ impl Subscriber {
         control: Arc<StreamControl>,
     ) -> Result<(Self, Outcomes), FollowError> {
         let (query, (sender, outcomes)) = (analysis.followable()?, mpsc::unbounded_channel());
+        let followed_id = analysis.followed_id().into();
         let subscriber = Self {
             analyser,
             analysis,
             hazards: Some(query.hazards()),
             query,
             affected: Affected::default(),
-            share: Arc::new(StreamShare { control, skipped: Mutex::default() }),
+            share: Arc::new(StreamShare { control, followed_id, skipped: Mutex::default() }),
             is_outdated: false,
             migrated_at: None,
             has_begun: false,
@@ -125,21 +129,14 @@ impl Subscriber {
     /// Adapts to a changed catalog, or ends the subscription.
     pub(super) fn adopt(&mut self, analysis: Result<Analysis, FollowError>) {
         self.is_outdated = false;
-        let check = |analysis: Analysis| {
-            let query = analysis.followable()?;
-            if analysis.followed_id() == self.analysis.followed_id() {
-                Ok((query, analysis))
-            } else {
-                Err(FollowError::TimedQueryChanged)
-            }
-        };
-        match analysis.and_then(check) {
+        match analysis.and_then(|analysis| Ok((analysis.followable()?, analysis))) {
             Ok((query, analysis)) => {
                 self.hazards = Some(query.hazards());
                 if !self.analysis.query.as_ref().is_ok_and(|earlier| query.meaning.continues(&earlier.meaning)) {
                     self.query = query;
                     self.migrated_at = Some(Instant::now());
                 }
+                self.share.followed_id.store(analysis.followed_id(), Ordering::Release);
                 self.analysis = analysis;
             }
             Err(error) => {

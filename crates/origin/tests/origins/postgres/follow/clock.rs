@@ -17,7 +17,7 @@ const HOUR: Duration = Duration::from_hours(1);
 /// Returns the lifetime of a value on a node that does not listen.
 async fn lifetime(server: &PostgresServer, feed: &Feed, select: &str, key: &str) -> Option<Duration> {
     let origin = origin_elsewhere(server, select);
-    origin.query_feed().unwrap().cache_only_from(feed.subscription.server);
+    origin.query_feed().unwrap().cache_only_from(feed.subscription.stream.server());
     let loaded = load(&origin, key).await.unwrap();
     if let Found::Value(value) = loaded.found { loaded.ttl.or(value.expiry()) } else { loaded.ttl }
 }
@@ -55,7 +55,7 @@ async fn missing_row_is_remembered_only_until_it_appears() {
     let config =
         PostgresConfig::new(server.url(), "SELECT owner FROM sessions WHERE id = $1 AND ends < now()").follow(true);
     let origin = origin_on_node(config);
-    origin.query_feed().unwrap().cache_only_from(Feed::of(&origin).await.unwrap().subscription.server);
+    origin.query_feed().unwrap().cache_only_from(Feed::of(&origin).await.unwrap().subscription.stream.server());
     let loaded = load(&origin, "5").await.unwrap();
     assert!(loaded.found == Found::Nothing && (HOUR / 2..HOUR).contains(&loaded.ttl.unwrap()), "{loaded:?}");
 }
@@ -86,9 +86,13 @@ async fn node_that_has_another_analysis_than_the_decoder_caches_nothing() {
     let (server, admin) = start_with(SESSIONS);
     let select = "SELECT id FROM open_sessions WHERE owner = $1 AND ends > now()";
     let mut feed = Feed::of(&origin(&server.url(), select)).await.unwrap();
+    let behind = origin_elsewhere(&server, select);
+    let former_id = feed.subscription.stream.server();
     admin.run("CREATE OR REPLACE VIEW open_sessions AS SELECT * FROM sessions WHERE closed");
-    assert_eq!(lifetime(&server, &feed, select, "1").await, Some(Duration::ZERO));
-    assert!(feed.sync().await.unwrap_err().contains("followed anew"));
+    behind.query_feed().unwrap().cache_only_from(former_id);
+    assert_eq!(load(&behind, "1").await.unwrap().ttl, Some(Duration::ZERO));
+    assert_eq!(feed.sync().await.unwrap(), "all");
+    assert!((HOUR / 2..HOUR).contains(&lifetime(&server, &feed, select, "1").await.unwrap()));
 }
 
 #[tokio::test]
@@ -100,10 +104,13 @@ async fn dropped_unique_index_changes_which_rows_limit_a_value() {
         WHERE own.id = $1";
     admin.run("ALTER TABLE sessions REPLICA IDENTITY FULL; CREATE UNIQUE INDEX later ON sessions (id)");
     admin.run("ALTER TABLE sessions DROP CONSTRAINT sessions_pkey");
-    let with_index = Feed::of(&origin(&server.url(), select)).await.unwrap();
-    admin.run("DROP INDEX later");
-    let without_index = Feed::of(&origin(&server.url(), select)).await.unwrap();
-    assert_ne!(with_index.subscription.server, without_index.subscription.server);
+    let mut feed = Feed::of(&origin(&server.url(), select)).await.unwrap();
+    assert_eq!(lifetime(&server, &feed, select, "1").await, None);
+    let former_id = feed.subscription.stream.server();
+    admin.run("DROP INDEX later; INSERT INTO sessions VALUES (1, 9, now() + interval '1 hour')");
+    assert_eq!(feed.sync().await.unwrap(), "all");
+    assert_ne!(feed.subscription.stream.server(), former_id);
+    assert!(lifetime(&server, &feed, select, "1").await.unwrap() < HOUR);
 }
 
 #[tokio::test]

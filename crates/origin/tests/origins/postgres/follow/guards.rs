@@ -173,7 +173,10 @@ async fn value_from_another_search_path_is_not_cached_until_that_is_followed() {
     let (server, admin) =
         start_with(&format!("{SHOP}; CREATE SCHEMA v2; CREATE TABLE v2.prices (LIKE prices INCLUDING ALL)"));
     let origin = origin(&server.url(), LIST);
-    origin.query_feed().unwrap().cache_only_from(Feed::after_set_up(&admin, &origin).await.subscription.server);
+    origin
+        .query_feed()
+        .unwrap()
+        .cache_only_from(Feed::after_set_up(&admin, &origin).await.subscription.stream.server());
     admin.run("ALTER ROLE larder SET search_path = v2, public");
     admin.run("SELECT pg_terminate_backend(pid, 10000) FROM pg_stat_activity WHERE application_name = 'larder'");
     assert_eq!(origin.check().await, Ok(true));

@@ -62,14 +62,14 @@ async fn stream_and_loads_leave_a_former_primary_that_stays_up() {
     let [listener, other] =
         ["", "connect_timeout=9"].map(|option| origin(&format!("{} {option}", address.url()), NAME));
     let mut feed = Feed::of(&listener).await.unwrap();
-    other.query_feed().unwrap().cache_only_from(feed.subscription.server);
+    other.query_feed().unwrap().cache_only_from(feed.subscription.stream.server());
     assert_eq!(load_text(&other, 0, "1").await, r#"[{"name":"old"}]"#);
 
     address.point_at(&new);
     assert!(end_within_a_lease(&mut feed).await.unwrap().contains("has moved"));
     drop(feed);
     poll_until(TIMEOUT, "the stream's end", async || count(&old.admin(), "pg_replication_slots") == 0).await;
-    other.query_feed().unwrap().cache_only_from(Feed::of(&listener).await.unwrap().subscription.server);
+    other.query_feed().unwrap().cache_only_from(Feed::of(&listener).await.unwrap().subscription.stream.server());
     assert_eq!(load_text(&other, 0, "1").await, r#"[{"name":"new"}]"#);
 }
 
@@ -150,7 +150,7 @@ async fn values_of_a_standby_or_another_server_are_not_cached() {
     assert!(error.unwrap_err().message().contains("standby"));
 
     let origin = origin(&primary_url, LIST);
-    let server = Feed::after_set_up(&primary.admin(), &origin).await.subscription.server;
+    let server = Feed::after_set_up(&primary.admin(), &origin).await.subscription.stream.server();
     for (followed, ttl) in [(server, None), (server + 1, Some(Duration::ZERO))] {
         origin.query_feed().unwrap().cache_only_from(followed);
         assert_eq!(load(&origin, "7:EUR:0").await.unwrap().ttl, ttl);
