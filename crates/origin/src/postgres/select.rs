@@ -66,13 +66,13 @@ pub(super) async fn select_one(connection: &PooledConnection, key: &Key, len_max
 /// Returns whether a part of the key, or an element of one, is no label of its enum or fails the check of its domain.
 fn is_invalid_part(error: &tokio_postgres::Error, parts: &KeyParts<'_>) -> bool {
     let Some(error) = error.as_db_error() else { return false };
-    let is_quoted = |value: &[u8]| error.message().contains(&format!("\"{}\"", String::from_utf8_lossy(value)));
+    let is_quoted = |value: &[u8]| error.message().ends_with(&format!("\"{}\"", String::from_utf8_lossy(value)));
     let is_named = |part: &[u8]| is_quoted(part) || array_elements(part).iter().flatten().any(|it| is_quoted(it));
     match error.routine() {
         Some("enum_in") => parts.iter().any(|part| is_named(part)),
         _ => {
             *error.code() == SqlState::CHECK_VIOLATION
-                && error.where_().is_some_and(|it| it.starts_with("unnamed portal"))
+                && error.where_().is_some_and(|it| it.starts_with("unnamed portal parameter $"))
         }
     }
 }

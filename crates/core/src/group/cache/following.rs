@@ -1,7 +1,7 @@
 //! [`FollowLease`]: until when a group that follows its query may serve from the cache (T8).
 
 use std::{
-    sync::atomic::{AtomicU64, Ordering},
+    sync::atomic::{AtomicBool, AtomicU64, Ordering},
     time::Duration,
 };
 
@@ -16,13 +16,15 @@ pub(in crate::group) struct FollowLease {
     end: AtomicU64,
     /// When the running loads were last sealed for lack of a lease.
     sealed_at: AtomicU64,
+    /// Whether most members don't answer, so that their `sync` does not wait at all.
+    is_outnumbered: AtomicBool,
 }
 
 impl FollowLease {
     /// A group that follows no query needs no lease, and has one for ever.
     pub(super) fn new(is_needed: bool) -> Self {
         let end = if is_needed { 0 } else { Moment::NEVER.as_nanos() };
-        Self { end: end.into(), sealed_at: AtomicU64::default() }
+        Self { end: end.into(), sealed_at: AtomicU64::default(), is_outnumbered: AtomicBool::default() }
     }
 
     #[inline]
@@ -38,10 +40,15 @@ impl FollowLease {
         self.end.store(0, Ordering::Release);
     }
 
-    /// Calls `seal` unless that has been done within the length of a lease. A `sync` that this node has not heard of takes
-    /// that long, and a get after it must share no load from before it.
+    pub(in crate::group) fn set_outnumbered(&self, is_outnumbered: bool) {
+        self.is_outnumbered.store(is_outnumbered, Ordering::Relaxed);
+    }
+
+    /// Calls `seal` if a `sync` that this node has not heard of may have passed since the last time, because a get after it
+    /// must share no load from before it. Such a `sync` takes the length of a lease, unless this node is outnumbered.
     pub(super) fn seal_if_due(&self, now: Moment, seal: impl FnOnce()) {
-        if now.since(Moment::from_nanos(self.sealed_at.load(Ordering::Acquire))) >= FOLLOW_LEASE {
+        let sealed_at = Moment::from_nanos(self.sealed_at.load(Ordering::Acquire));
+        if now.since(sealed_at) >= FOLLOW_LEASE || self.is_outnumbered.load(Ordering::Relaxed) {
             seal();
             self.sealed_at.fetch_max(now.as_nanos(), Ordering::AcqRel);
         }

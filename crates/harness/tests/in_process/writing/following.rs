@@ -148,6 +148,35 @@ async fn get_after_a_sync_shares_no_earlier_load_of_a_group_that_is_not_followed
 }
 
 #[tokio::test(start_paused = true)]
+async fn node_for_which_no_sync_waits_shares_no_load() {
+    let (origin, client) = (FakeOrigin::new(1), FakeDatabase::default().connect(|| None));
+    let nodes = Cluster::of(3).without_quorum().discovery(Discovery::Static);
+    let cluster = nodes.loader(client.follow("g", Arc::new(origin.clone()))).start().await;
+    cluster.cut_off(1);
+    sleep(SETTLE_TIME).await;
+    origin.close_gate();
+    let (key, mut gets) = (cluster.key_owned_by(1), Vec::new());
+    for _ in 0..2 {
+        gets.push(cluster.spawn_get(1, &key));
+        sleep(ROUND_TRIP).await;
+    }
+    origin.let_through(2);
+    assert!(join_all(gets).await.into_iter().all(|get| get.unwrap().is_ok()));
+    assert_eq!(origin.loads(&key), 2);
+}
+
+#[tokio::test(start_paused = true)]
+async fn listeners_on_the_smaller_side_of_a_split_give_no_lease() {
+    let followers = Followers::start(Cluster::of(7).without_quorum().discovery(Discovery::Static)).await;
+    let minority = followers.roles();
+    for other in (0..7).filter(|index| !minority.contains(index)) {
+        minority.iter().for_each(|index| followers.cluster.cut(*index, other));
+    }
+    sleep(SETTLE_TIME).await;
+    assert!(!followers.cluster.groups[minority[2]].feed().following().unwrap().is_followed);
+}
+
+#[tokio::test(start_paused = true)]
 async fn standby_reports_what_a_failed_decoder_has_not_and_empties_nothing() {
     let faults: [fn(&Followers, usize); 3] = [
         |followers, decoder| followers.cluster.crash(decoder),

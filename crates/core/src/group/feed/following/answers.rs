@@ -2,7 +2,7 @@
 
 use std::{
     collections::{BTreeMap, HashMap},
-    sync::Arc,
+    sync::{Arc, atomic::Ordering::Relaxed},
 };
 
 use tokio::time::Instant;
@@ -97,8 +97,8 @@ impl NodeFollower {
         let roles = DatabaseRoles::of(&self.all_queries());
         // Nothing is added to the log under its lock, so it has all that a subscription has reported.
         let log = self.log.lock();
-        // Reports go only to the members.
-        let is_member = asker == self.cluster.name() || log.has_member(asker);
+        // Reports go only to the members. One that asks only the listeners would not notice that it is outnumbered with them.
+        let confirms = (asker == self.cluster.name() || log.has_member(asker)) && !self.is_outnumbered.load(Relaxed);
         let mut up_to_date = log.up_to_date();
         let of_asker = Shortfalls::of(&log, std::slice::from_ref(asker));
         let of_others = Shortfalls::of(&log, &up_to_date);
@@ -108,7 +108,7 @@ impl NodeFollower {
 
         let describe = |query: &Arc<FollowedQuery>| {
             let subscription = query.subscription();
-            let own = subscription.as_ref().filter(|_| is_member).and_then(|it| it.progress());
+            let own = subscription.as_ref().filter(|_| confirms).and_then(|it| it.progress());
             let confirmed = of_asker.limit(query.group(), own);
             let settled = of_others.limit(query.group(), confirmed);
             QueryStatus {

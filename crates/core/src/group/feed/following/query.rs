@@ -77,6 +77,8 @@ pub(super) struct SubscriptionState {
     pub(super) skipped_to: u64,
     /// Set once this node decodes, and knows that no earlier commit has been missed.
     pub(super) confirms_since: Option<Instant>,
+    /// The [server](QueryStream::server) for which it has last confirmed.
+    confirmed_server: u64,
     /// The time of the last [`FeedEvent::Current`].
     pub(super) as_of: Option<Instant>,
 }
@@ -239,6 +241,7 @@ impl FollowedQuery {
                 self.follower.publish(self, &marks, table, subscription.and_then(|it| it.progress()));
             }
             (FeedEvent::Current(as_of), Some(subscription)) => {
+                self.announce_new_server(&subscription);
                 subscription.state.lock().as_of = Some(as_of);
                 if subscription.progress().is_some() {
                     let (decoder, server) = (self.follower.cluster.name().clone(), subscription.stream.server());
@@ -247,6 +250,16 @@ impl FollowedQuery {
                 }
             }
             (FeedEvent::Current(_) | FeedEvent::Hazards(_), _) => {}
+        }
+    }
+
+    /// Gives every member a gap if the server's ID has changed, so that none caches under the former after a `sync`.
+    fn announce_new_server(&self, subscription: &LiveSubscription) {
+        let (mut log, server) = (self.follower.log.lock(), subscription.stream.server());
+        let mut state = subscription.state.lock();
+        if state.confirms_since.is_some() && std::mem::replace(&mut state.confirmed_server, server) != server {
+            log.begin_confirming(self.group(), |_| false);
+            self.follower.has_reports.notify_one();
         }
     }
 
@@ -261,7 +274,8 @@ impl FollowedQuery {
         let mut log = self.follower.log.lock();
         if self.subscription().is_some_and(|present| Arc::ptr_eq(&present, subscription)) {
             log.begin_confirming(self.group(), |member| vouched_for.as_ref().is_none_or(|it| it.contains(member)));
-            subscription.state.lock().confirms_since = Some(Instant::now());
+            let mut state = subscription.state.lock();
+            (state.confirms_since, state.confirmed_server) = (Some(Instant::now()), subscription.stream.server());
             tracing::info!(group = %self.group(), "this node now follows the origin's changes for the cluster");
         }
         self.follower.has_reports.notify_one();

@@ -163,6 +163,7 @@ impl NodeFollower {
         let roles = DatabaseRoles::of(queries);
         let mut databases = BTreeMap::<_, Vec<_>>::new();
         for query in queries {
+            query.cache.follow_lease().set_outnumbered(is_outnumbered);
             databases.entry(&query.database).or_default().push(QueryOutlook {
                 query,
                 subscription: query.subscription(),

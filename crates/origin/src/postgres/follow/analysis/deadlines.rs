@@ -24,6 +24,8 @@ const CURRENT_TIMESTAMP: u32 = 3;
 const PLUS_INTERVAL: u32 = 1189;
 const MINUS_INTERVAL: u32 = 1190;
 
+const DEFAULT_COLLATION: u32 = 100;
+
 /// A tree shows a constant as the server has it in memory. This default argument is `true`.
 const IS_LITTLE_ENDIAN: &str =
     "SELECT FROM pg_proc WHERE proname = 'jsonb_set' AND proargdefaults::text LIKE '%[ 1 0 %'";
@@ -49,6 +51,8 @@ pub(super) struct Deadlines {
     found: BTreeSet<Deadline>,
     /// The nodes that read the clock for them.
     pub(super) clock_nodes: BTreeSet<TreePlace>,
+    /// Whether the tree shows that the query has only the default collation. A plan does not print any.
+    has_default_collation: bool,
 }
 
 /// Finds out how long a value of the query is right if no row changes.
@@ -61,7 +65,9 @@ pub(in crate::postgres::follow) struct LifetimeQuery {
 
 impl Deadlines {
     pub(super) async fn find(client: &Client, tree: &QueryTree) -> Result<Self, Error> {
-        let mut deadlines = Self::default();
+        let has_default_collation = tree.collations().iter().all(|id| *id == DEFAULT_COLLATION)
+            && tree.functions(&BTreeSet::new()).iter().all(|id| *id < FIRST_USER_OID);
+        let mut deadlines = Self { has_default_collation, ..Self::default() };
         let clocks = Vec::from_iter((0..tree.nodes.len()).filter(|place| reads_clock(&tree.nodes[*place])));
         let can_read_intervals = clocks.is_empty() || client.query_typed_opt(IS_LITTLE_ENDIAN, &[]).await?.is_some();
         for clock in clocks {
@@ -82,13 +88,14 @@ impl Deadlines {
         is_load_user: bool,
     ) -> Result<Option<LifetimeQuery>, FollowError> {
         let (mut terms, mut columns) = (BTreeSet::new(), BTreeSet::new());
+        let has_default_collation = self.has_default_collation && !relations.uses_generated_column();
         for deadline in &self.found {
             if !is_load_user {
                 return Err(FollowError::refusal("reads the clock", "give url and listen_url the same user"));
             }
             let (relation, column) = relations.readable_column(deadline.relation, deadline.column)?;
             let own_rules = rules.iter().filter(|rule| relations.is_part_of(rule.table, deadline.relation));
-            let mut conditions = BTreeSet::from_iter(own_rules.map(Rule::to_sql));
+            let mut conditions = BTreeSet::from_iter(own_rules.map(|rule| rule.to_sql(has_default_collation)));
             let common = conditions.iter().cloned().reduce(|common, next| &common & &next).unwrap_or_default();
             if !(1..=CONDITIONS_MAX).contains(&conditions.len()) || conditions.contains(&common) {
                 conditions = [common].into();

@@ -124,6 +124,11 @@ impl Relations {
         self.by_oid.values().flat_map(|relation| &relation.columns).map(|column| column.type_oid)
     }
 
+    /// The planner may put the expression of such a column in its place.
+    pub(super) fn uses_generated_column(&self) -> bool {
+        self.by_oid.values().any(|it| !it.used_columns().is_disjoint(&it.columns_that(|column| column.is_generated)))
+    }
+
     /// Returns whether `table` is the relation `whole`, or lies below it.
     pub(super) fn is_part_of(&self, table: u32, whole: u32) -> bool {
         self.by_oid.get(&table).is_some_and(|relation| relation.lineage.contains(&whole))

@@ -31,7 +31,8 @@ const LOOK_ALIKES: &str = "
 const HAS_LOOK_ALIKE_FUNCTION: &str = "
     SELECT FROM pg_proc AS alike JOIN pg_proc AS called ON called.oid = ANY($1) AND called.oid >= 16384
         AND (called.oid = alike.oid OR called.prolang = (SELECT oid FROM pg_language WHERE lanname = 'sql'))
-    WHERE alike.oid >= 16384 AND alike.proname IN ('lower', 'upper', 'min', 'max', 'cardinality') LIMIT 1";
+    WHERE alike.oid >= 16384 AND alike.proname IN ('lower', 'upper', 'min', 'max', 'cardinality')
+        AND NOT EXISTS (SELECT FROM pg_type WHERE oid = alike.proargtypes[0] AND typname = 'citext') LIMIT 1";
 
 const HAS_LOOSE_COLLATION: &str = "SELECT FROM pg_collation WHERE oid = ANY($1) AND NOT collisdeterministic LIMIT 1";
 
@@ -81,8 +82,7 @@ impl QueryTypes {
         }
         let functions = Vec::from_iter(tree.functions(&BTreeSet::new()));
         let look_alike = client.query_typed_opt(HAS_LOOK_ALIKE_FUNCTION, &[(&functions, Type::OID_ARRAY)]).await?;
-        // A plan does not print `COLLATE`.
-        types.known.trusts_calls = look_alike.is_none() && tree.places_of("COLLATEEXPR").next().is_none();
+        types.known.trusts_calls = look_alike.is_none();
 
         let mut inexact = BTreeSet::from([Comparable::Other]);
         let collations = Vec::from_iter(tree.collations());

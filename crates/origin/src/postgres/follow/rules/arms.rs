@@ -134,7 +134,12 @@ impl ArmReader<'_, '_> {
                 Some(factors.iter().fold(vec![Arm::default()], |arms, factor| multiply(arms, factor)))
             }
             Condition::Any(any) => {
-                let arms = Vec::from_iter(any.iter().flat_map(|it| self.read(it)));
+                let mut arms = Vec::from_iter(any.iter().flat_map(|it| self.read(it)));
+                // The query may try such a cast only for the keys for which it succeeds.
+                for binding in arms.iter_mut().flat_map(|arm| arm.bound.values_mut()) {
+                    let may_fail = matches!(binding.comparable, Comparable::Uuid | Comparable::Enum(_));
+                    binding.sql.take_if(|[_, after]| may_fail && after.contains("::"));
+                }
                 (!arms.contains(&Arm::default())).then_some(arms)
             }
             Condition::Equal(left, right) => self.resolve_pair(left, right).and_then(|[left, right]| {

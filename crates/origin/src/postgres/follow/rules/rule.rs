@@ -110,10 +110,12 @@ impl Rule {
     }
 
     /// Returns conditions that are true at least for the rows `t` that affect the key in the query's parameters.
-    pub(in crate::postgres::follow) fn to_sql(&self) -> BTreeSet<String> {
+    /// Those that fold the case are right only `with_default_collation`.
+    pub(in crate::postgres::follow) fn to_sql(&self, with_default_collation: bool) -> BTreeSet<String> {
         let tests = self.tests.iter().map(|test| test.to_sql(&format!("t.{}", escape_identifier(&test.column))));
         let lookup = self.lookup.iter().map(|lookup| lookup.finds_key.clone());
-        bindings_to_sql(&self.bound, "t").chain(tests).chain(lookup).collect()
+        let holds = |sql: &String| with_default_collation || !sql.contains("lower(") && !sql.contains("upper(");
+        bindings_to_sql(&self.bound, "t").chain(tests).chain(lookup).filter(holds).collect()
     }
 }
 

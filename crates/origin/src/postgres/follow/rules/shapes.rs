@@ -42,7 +42,7 @@ pub(in crate::postgres::follow) struct KnownOperations {
     pub(in crate::postgres::follow) targets: HashMap<String, Comparable>,
     /// The types for which a printed cast may stand for more than a change of the type.
     pub(in crate::postgres::follow) doubtful: BTreeSet<Comparable>,
-    /// Whether `lower`, `upper`, `min`, `max` and `cardinality` are the built-in ones, with the collations of their arguments.
+    /// Whether `lower`, `upper`, `min`, `max` and `cardinality` are the built-in ones.
     pub(in crate::postgres::follow) trusts_calls: bool,
 }
 

@@ -4,12 +4,16 @@ use super::*;
 
 const SESSIONS: &str = "
     CREATE TABLE users (id int PRIMARY KEY, team int);
-    CREATE TABLE sessions (id int PRIMARY KEY, owner int, ends timestamptz, local timestamp, closed bool, name text);
+    CREATE TABLE sessions (id int PRIMARY KEY, owner int, ends timestamptz, local timestamp, closed bool,
+        name text COLLATE \"und-x-icu\", login text, uid uuid);
     INSERT INTO users VALUES (1, 7), (2, 8);
     INSERT INTO sessions SELECT id, owner, now() + hours * interval '1 hour', now() + hours * interval '1 hour', id = 5, 'U' || owner
         FROM (VALUES (1, 1, -9), (2, 1, 5), (3, 1, 8), (4, 2, 2), (5, 1, 1)) AS rows (id, owner, hours);
     INSERT INTO sessions VALUES (6, 3, 'infinity', 'infinity', false);
     CREATE VIEW open_sessions AS SELECT * FROM sessions WHERE NOT closed;
+    CREATE FUNCTION shout(text) RETURNS text IMMUTABLE RETURN upper($1 COLLATE \"C\");
+    INSERT INTO sessions VALUES (7, 9, now() + interval '3 hours', NULL, false, 'é');
+    UPDATE sessions SET login = name;
     CREATE PUBLICATION larder FOR ALL TABLES";
 
 const HOUR: Duration = Duration::from_hours(1);
@@ -34,7 +38,13 @@ async fn value_lasts_until_a_row_that_can_affect_its_key_crosses_the_boundary() 
         ("SELECT id FROM open_sessions WHERE owner = $1 AND ends <= now() - interval '12 hours'", "1", Some(3)),
         ("SELECT id FROM open_sessions WHERE owner = $1 AND ends <= now() - interval '1 day'", "1", Some(15)),
         ("SELECT id FROM open_sessions WHERE owner = ANY($1) AND ends > now() + interval '6 hours'", "{1,2}", Some(2)),
-        ("SELECT id FROM sessions WHERE lower(name) = lower($1) AND ends > now()", "u2", Some(2)),
+        ("SELECT id FROM sessions WHERE lower(login) = lower($1) AND ends > now()", "u2", Some(2)),
+        ("SELECT id FROM sessions WHERE shout(name) = $1 AND ends > now() + interval '150 min'", "é", Some(1)),
+        (
+            "SELECT id FROM sessions WHERE CASE WHEN $1 ~ '-' THEN uid = $1::uuid ELSE login = $1 END AND ends > now()",
+            "U2",
+            Some(1),
+        ),
         ("SELECT id FROM sessions WHERE name::varchar = ANY($1::varchar[]) AND ends > now()", "{U2}", Some(2)),
         ("SELECT ends > now() FROM sessions JOIN users ON users.id = owner WHERE team = $1", "8", Some(2)),
         ("SELECT count(*) FILTER (WHERE ends > now()) FROM open_sessions", "all", Some(2)),
