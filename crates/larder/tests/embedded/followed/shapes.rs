@@ -30,7 +30,7 @@ const SCHEMA: &str = r#"
     CREATE TRIGGER fill_types BEFORE INSERT OR UPDATE ON typed FOR EACH ROW EXECUTE FUNCTION fill_types();"#;
 
 /// Their parts are numbers.
-const SELECTS: [&str; 29] = [
+const SELECTS: [&str; 30] = [
     "SELECT id FROM a WHERE g = $1 ORDER BY v, id LIMIT 1 OFFSET $2 - 1",
     "SELECT id, twice(v) FROM a WHERE twice(g) = $1",
     "SELECT row_to_json(a) FROM a WHERE g = $1",
@@ -54,12 +54,15 @@ const SELECTS: [&str; 29] = [
     "SELECT x.r, x.v FROM (SELECT $1::int AS r, v FROM a UNION ALL SELECT r, v FROM a) x
         WHERE x.v <= (SELECT sum(b.v) FROM b WHERE b.r = x.r)",
     "SELECT x.* FROM a JOIN (SELECT count(*), r FROM b GROUP BY r) x ON x.r = a.id WHERE a.g = $1",
-    "SELECT x.* FROM a JOIN (SELECT max(r) AS r, count(*) FROM b GROUP BY g) x ON x.r = a.id WHERE a.g = $1",
-    "SELECT id, v FROM b WHERE r = (2 IN (SELECT v FROM a WHERE g = $1))::int",
+    "SELECT x.sum FROM a JOIN (SELECT v > 0 AS k, max(r) AS r, sum(v + g + id) FROM b GROUP BY 1) x ON x.r = a.r
+        WHERE a.g = $1",
+    "SELECT id, v FROM b WHERE r = (v < ANY (SELECT id FROM a WHERE g = $1 AND a.id > 1))::int",
     "WITH w AS MATERIALIZED (SELECT r FROM a WHERE g = $1)
         SELECT b.id, b.v FROM (SELECT r FROM w UNION ALL SELECT r FROM derived) x JOIN b ON b.r = x.r",
-    "SELECT x.id FROM (SELECT * FROM a WHERE g = $1 ORDER BY v, id LIMIT 1) x",
-    "SELECT a.id FROM a LEFT JOIN b ON b.r = a.id JOIN derived ON b.v IS NULL OR b.v = derived.v WHERE a.g = $1",
+    "SELECT array_agg(x.id) FROM (SELECT * FROM a WHERE id >= $1 ORDER BY v, r, g, id LIMIT 9) x",
+    "SELECT id, g, r, left(t, 2) FROM b WHERE CASE WHEN v <> 9 THEN g = $1 ELSE true END",
+    "SELECT a.id FROM a LEFT JOIN b ON b.r = a.id JOIN derived ON b.id IS NULL OR b.id = 9 AND derived.v = 1
+        WHERE a.g = $1",
     "SELECT id, v FROM typed WHERE whole = $1",
     "SELECT id FROM typed WHERE g = $1 AND at > now()",
     "SELECT typed.id FROM a JOIN typed ON typed.r = a.id WHERE a.g = $1 AND at <= now() - interval '200 ms'",

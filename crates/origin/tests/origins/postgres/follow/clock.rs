@@ -117,8 +117,9 @@ async fn dropped_unique_index_changes_which_rows_limit_a_value() {
     let mut feed = Feed::of(&origin(&server.url(), select)).await.unwrap();
     assert_eq!(lifetime(&server, &feed, select, "1").await, None);
     let former_id = feed.subscription.stream.server();
-    admin.run("DROP INDEX later; INSERT INTO sessions VALUES (1, 9, now() + interval '1 hour')");
+    admin.run("DROP INDEX later");
     assert_eq!(feed.sync().await.unwrap(), "all");
+    admin.run("INSERT INTO sessions VALUES (1, 9, now() + interval '1 hour')");
     assert_ne!(feed.subscription.stream.server(), former_id);
     assert!(lifetime(&server, &feed, select, "1").await.unwrap() < HOUR);
 }
