@@ -90,7 +90,7 @@ impl QueryTree {
                 (":aliasname" | ":ctename", Some((node, _))) => node.name = unescape(tokens.next().unwrap_or_default()),
                 (_, Some((_, field))) if token.starts_with(':') => token[1..].clone_into(field),
                 (_, Some((node, _))) if token.starts_with('"') => {
-                    node.strings.push(unescape(token[1..].strip_suffix('"').unwrap_or_default()))
+                    node.strings.push(unescape(token[1..].strip_suffix('"').unwrap_or_default()));
                 }
                 (_, Some((node, field))) => node.fields.entry(field.clone()).or_default().extend(token.parse::<u32>()),
                 (_, None) => {}

@@ -49,7 +49,8 @@ pub(super) fn read_all(names: &PlanNames<'_>) -> Vec<Vec<Arm>> {
         for (join, path) in plan.joins_above(*node).filter(|(join, path)| plan.discards_unmatched(*join, path)) {
             arms = multiply(arms, &ArmReader { names, own, path: &path }.read(&joins[&join]));
         }
-        arms
+        // A table whose rows can't pass, as under row security without a policy, is still one of the query's.
+        if arms.is_empty() { vec![Arm::default()] } else { arms }
     };
     names.scans.iter().enumerate().map(read_scan).collect()
 }

@@ -105,6 +105,7 @@ fn each_arm_has_a_rule_of_its_own() {
         ("((a.id = $1) OR (a.ref IS NULL))", "id=$1 | ref IS NULL"),
         ("((a.id = ANY ($4)) OR (cardinality($4) = 0))", "id=$4[] | '{}'=$4"),
         ("(a.id = $4)", "all"),
+        ("(false AND (a.id = $1))", "all"),
         ("CASE WHEN ($1 > 0) THEN (a.id = $1) ELSE (lower(a.code) = $2) END", "id=$1 | code~$2"),
         ("CASE WHEN ($1 > 0) THEN (a.id = $1) ELSE true END", "all"),
         ("(a.mail = ($2)::citext)", "mail~$2"),
