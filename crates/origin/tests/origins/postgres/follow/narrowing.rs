@@ -16,14 +16,13 @@ const TOUCH_USER: &str = "UPDATE users SET id = 9 WHERE id = 1; UPDATE users SET
 /// Each case has a query, a write and what that invalidates.
 async fn assert_scopes(cases: &[(&str, &str, &str)]) {
     let (server, admin) = start_with(FORUM);
-    let mut feeds = Vec::new();
     for (select, write, expected) in cases {
         let mut feed = Feed::of(&origin(&server.url(), select)).await.unwrap();
         feed.sync().await.unwrap();
         admin.run(write);
         assert_eq!(feed.sync().await.unwrap(), *expected, "{select}\n{}", explanation(&server.url(), select).await);
-        // They keep the stream open for the next.
-        feeds.push(feed);
+        // This keeps the stream open for the next. A subscription that nobody polled could hold the probe that they share.
+        tokio::spawn(feed.subscription.end);
     }
 }
 
